@@ -1,4 +1,7 @@
-//! Member of a cluster.
+//! Members of a cluster, the size of their quorum, and the choice of the next leader.
+
+/// No disk has this id. It is what protobuf decodes when a message omits the id.
+pub(crate) const MISSING_NODE_ID: u64 = 0;
 
 /// A member of a cluster. It is identified by its disk, so a node that loses its disk returns as a new member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -7,10 +10,17 @@ pub struct Member {
     pub node_id: u64,
     /// Name of the node. Two members share a name only while a new disk replaces a lost one.
     pub name: String,
-    /// host:port of the node port as announced; a peer list overrides it.
+    /// host:port of the node port as announced; a peer list overrides it. See [`Member::has_addr`].
     pub addr: String,
     /// False for a learner.
     pub voter: bool,
+}
+
+impl Member {
+    /// False for a founder until a leader has recorded its address. The log stores a missing address as `""`.
+    pub fn has_addr(&self) -> bool {
+        !self.addr.is_empty()
+    }
 }
 
 /// Number of voters that make a quorum of `voters`.

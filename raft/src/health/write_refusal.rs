@@ -26,6 +26,7 @@ impl Health {
     /// True if a node with an empty disk has waited for its cluster for longer than the timeout of a write.
     fn is_overdue_to_join(&self) -> bool {
         let context = &self.context;
+        // The monotonic clock starts with the node.
         let since_start = Duration::from_micros(context.state.published.mono_us());
         context.identity.get().is_none() && since_start >= context.config.timing.propose_timeout
     }

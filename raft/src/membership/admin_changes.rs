@@ -2,6 +2,7 @@
 
 use crate::consensus::instance::Raft;
 use crate::member::Member;
+use crate::membership::change_refusal::Refusal;
 use crate::membership::change_rules::{
     Change, Decision, FoundNode, LeaderView, MAX_MEMBER_LAG, ResolvedChange, decide_change, describe_fault_tolerance,
 };
@@ -24,10 +25,17 @@ use tonic::Status;
 /// A change that an operator requests. Members are given by name or id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ChangeRequest {
-    Add { name: String, addr: String },
+    Add {
+        name: String,
+        addr: String,
+    },
     Remove(String),
     Promote(String),
-    UpdateAddress { member: String, addr: String },
+    UpdateAddress {
+        member: String,
+        addr: String,
+    },
+    /// `None` lets the leader choose its successor.
     TransferLeader(Option<String>),
 }
 
@@ -67,6 +75,15 @@ pub(crate) enum UnknownOutcome {
     OtherLeader { requested: String, elected: String },
 }
 
+impl From<Refusal<'_>> for Status {
+    fn from(refusal: Refusal<'_>) -> Status {
+        match refusal {
+            Refusal::UnknownMember { .. } => Status::not_found(refusal.to_string()),
+            _ => Status::failed_precondition(refusal.to_string()),
+        }
+    }
+}
+
 /// A member's answer to a status request.
 pub(crate) struct MemberAnswer {
     pub(crate) member: Member,
@@ -79,7 +96,9 @@ impl MembershipState {
     pub(crate) async fn apply_change_on_leader(&self, request: &ChangeRequest) -> Result<ChangeDone, ChangeError> {
         let Some((me, raft)) = self.context.raft() else { return Err(ChangeError::NotLeader) };
         let change = self.resolve_change(request).await;
-        let answering = self.answering_members(request).await;
+        // A voter may have failed since its last heartbeat, and a removal that can't be committed blocks all writes.
+        let is_removal = matches!(request, ChangeRequest::Remove(_));
+        let confirmed = if is_removal { self.confirm_reachable().await } else { None };
         let Ok(one_at_a_time) = self.change_lock.clone().try_lock_owned() else {
             return Err(ChangeError::OtherChangeInProgress);
         };
@@ -90,42 +109,35 @@ impl MembershipState {
         let members = current_members(&metrics);
         let decision = self.with_leader_view(&metrics, |view| {
             let mut reachable = view.reachable.to_vec();
-            if let Some(answering) = &answering {
-                reachable.retain(|id| answering.contains(id));
+            if let Some(confirmed) = &confirmed {
+                reachable.retain(|id| confirmed.contains(id));
             }
-            decide_change(&LeaderView { reachable: &reachable, ..view.clone() }, &change)
+            decide_change(&LeaderView { reachable: &reachable, ..*view }, &change).map_err(Status::from)
         });
-        tracing::info!(?request, ?decision, "membership change requested");
-        match decision {
-            Decision::Unchanged(message) => Ok(ChangeDone { message, changed: false }),
-            Decision::UnknownMember(why) => Err(ChangeError::Rejected(Status::not_found(why))),
-            Decision::Refuse(why) => Err(ChangeError::Rejected(Status::failed_precondition(why))),
+        tracing::info!(?request, decision = ?decision.as_ref().map_err(Status::message), "membership change requested");
+        match decision.map_err(ChangeError::Rejected)? {
+            Decision::Unchanged { message } => Ok(ChangeDone { message, changed: false }),
             Decision::Busy => Err(ChangeError::OtherChangeInProgress),
             Decision::TransferLeader(to) => {
                 let leader = self.transfer_leadership(me.node_id, &raft, to).await.map_err(UnknownOutcome::Transfer)?;
-                let elected = describe_member(&members, leader);
-                match request {
-                    ChangeRequest::TransferLeader(Some(_)) if leader != to => {
-                        Err(UnknownOutcome::OtherLeader { requested: describe_member(&members, to), elected }.into())
-                    }
-                    ChangeRequest::TransferLeader(_) => {
-                        Ok(ChangeDone { message: format!("{elected} leads now"), changed: true })
-                    }
+                let ChangeRequest::TransferLeader(requested) = request else {
                     // The request is to remove this node, which the new leader must do.
-                    _ => Err(ChangeError::NotLeader),
+                    return Err(ChangeError::NotLeader);
+                };
+                let elected = describe_member(&members, leader);
+                if requested.is_some() && leader != to {
+                    let requested = describe_member(&members, to);
+                    return Err(UnknownOutcome::OtherLeader { requested, elected }.into());
                 }
+                Ok(ChangeDone { message: format!("{elected} leads now"), changed: true })
             }
             Decision::Commit(_) if is_newly_elected(&metrics) => Err(ChangeError::NewlyElected),
             Decision::Commit(change) => self.run_change(raft.clone(), members, change, one_at_a_time).await,
         }
     }
 
-    /// Returns the ids of the members that answer right now, if the request is a removal. A voter that answered a
-    /// second ago may have failed since, and a change that the remaining voters can't commit would block all writes.
-    async fn answering_members(&self, request: &ChangeRequest) -> Option<BTreeSet<u64>> {
-        if !matches!(request, ChangeRequest::Remove(_)) {
-            return None;
-        }
+    /// Returns the ids of this node and of the members that answer right now, or `None` if Raft isn't running.
+    async fn confirm_reachable(&self) -> Option<BTreeSet<u64>> {
         let metrics = self.context.metrics()?;
         let answers = self.ask_members(&metrics).await;
         let answering = answers.iter().filter(|answer| answer.status.is_some()).map(|answer| answer.member.node_id);
@@ -168,7 +180,7 @@ impl MembershipState {
         join_all(requests).await
     }
 
-    /// Calls a rule with this leader's view of the cluster.
+    /// Calls a rule with this leader's view of the cluster. Raft must be running, or the view has no valid cluster id.
     pub(crate) fn with_leader_view<T>(
         &self,
         metrics: &RaftMetrics<TypeConfig>,

@@ -40,7 +40,7 @@ pub(crate) enum Origin {
 /// The result of one attempt.
 enum Attempt {
     Done(wire::ChangeResponse),
-    /// Another attempt would fail too.
+    /// This node makes no further attempt.
     Rejected(Status),
     /// Another attempt may succeed.
     Failed(Status),
@@ -48,7 +48,7 @@ enum Attempt {
 
 /// What the earlier attempts of a request have shown.
 #[derive(Default)]
-struct Attempts {
+struct History {
     /// True if a failed attempt may have taken effect, for example because only its response was lost.
     may_be_done: bool,
     /// The first leader to which the request was forwarded.
@@ -64,20 +64,20 @@ impl MembershipState {
         timeout: Option<Duration>,
     ) -> Result<wire::ChangeResponse, Status> {
         let deadline = Instant::now() + time_limit(self.context.config.timing.propose_timeout, timeout);
-        let mut attempts = Attempts::default();
+        let mut history = History::default();
         loop {
             let attempt = match self.leader() {
-                Leader::ThisNode => self.try_as_leader(&request, origin, &mut attempts).await,
-                _ if origin == Origin::Peer => return Err(self.not_leader_error()),
-                Leader::Other { id, addr } => self.try_forwarding(&request, id, addr, deadline, &mut attempts).await,
+                Leader::ThisNode => self.try_as_leader(&request, origin, &mut history).await,
+                Leader::Other { .. } | Leader::Unknown if origin == Origin::Peer => return Err(self.not_leader_error()),
+                Leader::Other { id, addr } => self.try_forwarding(&request, id, addr, deadline, &mut history).await,
                 Leader::Unknown => Attempt::Failed(self.no_leader_error()),
             };
             let error = match attempt {
                 Attempt::Done(response) => return Ok(response),
-                Attempt::Rejected(status) => return self.completed_removal(&request, &attempts, &status).ok_or(status),
+                Attempt::Rejected(status) => return self.completed_removal(&request, &history, &status).ok_or(status),
                 Attempt::Failed(status) => status,
             };
-            if let Some(response) = self.completed_transfer(&request, &attempts) {
+            if let Some(response) = self.completed_transfer(&request, &history) {
                 return Ok(response);
             }
             if Instant::now() + PAUSE >= deadline || self.context.stopping.is_cancelled() {
@@ -88,7 +88,7 @@ impl MembershipState {
         }
     }
 
-    async fn try_as_leader(&self, request: &ChangeRequest, origin: Origin, attempts: &mut Attempts) -> Attempt {
+    async fn try_as_leader(&self, request: &ChangeRequest, origin: Origin, history: &mut History) -> Attempt {
         match self.apply_change_on_leader(request).await {
             Ok(done) => Attempt::Done(self.change_response(done)),
             Err(ChangeError::Rejected(status)) => Attempt::Rejected(self.explain_lost_quorum(status)),
@@ -96,7 +96,7 @@ impl MembershipState {
                 Attempt::Failed(Status::aborted(format!("{error}; run this again")))
             }
             Err(ChangeError::UnknownOutcome(error)) => {
-                attempts.may_be_done = true;
+                history.may_be_done = true;
                 Attempt::Failed(Status::aborted(format!("{error}; `prefixd ctl member list` shows the result")))
             }
             // This node has just resigned, and the forwarding peer looks for the next leader.
@@ -111,9 +111,9 @@ impl MembershipState {
         leader: u64,
         mut addr: String,
         deadline: Instant,
-        attempts: &mut Attempts,
+        history: &mut History,
     ) -> Attempt {
-        attempts.first_leader.get_or_insert(leader);
+        history.first_leader.get_or_insert(leader);
         let mut answer = self.forward_to_leader(&addr, request, deadline).await;
         if answer.as_ref().is_err_and(is_retryable)
             && let Some(new_addr) = self.requested_address(request, leader)
@@ -124,7 +124,8 @@ impl MembershipState {
         match answer {
             Ok(response) => Attempt::Done(response),
             Err(status) if is_retryable(&status) => {
-                attempts.may_be_done |= status.code() != Code::Aborted;
+                // `Aborted` is an answer of the leader. With the other codes, the answer may have been lost.
+                history.may_be_done |= status.code() != Code::Aborted;
                 Attempt::Failed(leader_error(&addr, status))
             }
             Err(status) => Attempt::Rejected(leader_error(&addr, status)),
@@ -135,12 +136,12 @@ impl MembershipState {
     fn completed_removal(
         &self,
         request: &ChangeRequest,
-        attempts: &Attempts,
+        history: &History,
         rejection: &Status,
     ) -> Option<wire::ChangeResponse> {
         let ChangeRequest::Remove(member) = request else { return None };
         let is_uncommitted = self.context.metrics().is_some_and(|metrics| is_changing(&metrics));
-        if !attempts.may_be_done || rejection.code() != Code::NotFound || is_uncommitted {
+        if !history.may_be_done || rejection.code() != Code::NotFound || is_uncommitted {
             return None;
         }
         let message = format!("{member} is no longer a member");
@@ -148,11 +149,11 @@ impl MembershipState {
     }
 
     /// Returns a success if the request is a transfer to any voter, and leadership has moved since the first attempt.
-    fn completed_transfer(&self, request: &ChangeRequest, attempts: &Attempts) -> Option<wire::ChangeResponse> {
-        if !attempts.may_be_done || *request != ChangeRequest::TransferLeader(None) {
+    fn completed_transfer(&self, request: &ChangeRequest, history: &History) -> Option<wire::ChangeResponse> {
+        if !history.may_be_done || *request != ChangeRequest::TransferLeader(None) {
             return None;
         }
-        let first_leader = attempts.first_leader?;
+        let first_leader = history.first_leader?;
         let metrics = self.context.metrics()?;
         let leader = metrics.current_leader.filter(|id| *id != first_leader)?;
         let name = &metrics.membership_config.membership().get_node(&leader)?.name;
@@ -216,6 +217,7 @@ impl MembershipState {
                     client.update_member(with_timeout(request, left)).await
                 }
                 ChangeRequest::TransferLeader(to) => {
+                    // On the wire, an empty name lets the leader choose.
                     let to = to.unwrap_or_default();
                     client.transfer_leader(with_timeout(wire::TransferLeaderRequest { to, forwarded }, left)).await
                 }
@@ -236,6 +238,7 @@ impl MembershipState {
         }
     }
 
+    /// The members as Raft knows them; none while Raft isn't running.
     pub(super) fn member_rows(&self) -> Vec<wire::MemberStatus> {
         let metrics = self.context.metrics();
         metrics.map(|metrics| list_members(&metrics, &self.context.dialer)).unwrap_or_default()
@@ -258,7 +261,7 @@ impl MembershipState {
     }
 }
 
-/// Time limit of a change.
+/// Time limit of a change, shortened to fit into the caller's `timeout`.
 fn time_limit(propose_timeout: Duration, timeout: Option<Duration>) -> Duration {
     let limit = propose_timeout * CHANGE_PROPOSALS;
     timeout.map_or(limit, |timeout| limit.min(response_time_limit(timeout)))

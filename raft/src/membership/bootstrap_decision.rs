@@ -58,12 +58,13 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeIdentity {
     pub name: String,
-    /// Names in the peer list, sorted, this node included. Empty without a peer list.
+    /// Names in the peer list, sorted. They include this node, unless it [is additional](Self::is_additional).
     pub peer_names: Vec<String>,
     pub bootstrap: BootstrapMode,
 }
 
 impl NodeIdentity {
+    /// An additional node gets the mode `Never`, regardless of `bootstrap`.
     pub fn new(name: &str, peers: &[Peer], bootstrap: BootstrapMode) -> NodeIdentity {
         let peer_names: BTreeSet<String> = peers.iter().map(|peer| peer.name.clone()).collect();
         let mut identity =
@@ -91,7 +92,7 @@ pub struct DiskState {
     pub promise: Option<Promise>,
 }
 
-/// Answer of each peer and of each further wanted member, or the reason why there is none, by name.
+/// Answer of each peer and of each further node of `--members`, or the reason why there is none, by name.
 pub type Answers = BTreeMap<String, Result<PeerAnswer, AskError>>;
 
 /// Next action of the node.
@@ -99,6 +100,7 @@ pub type Answers = BTreeMap<String, Result<PeerAnswer, AskError>>;
 pub enum Action {
     /// The disk belongs to a cluster: start Raft.
     Start {
+        cluster_id: u128,
         /// Initialize Raft with these members, unless that has been done.
         initial_members: Option<Promise>,
     },
@@ -139,7 +141,7 @@ pub enum Action {
 pub fn decide(identity: &NodeIdentity, disk: &DiskState, answers: &Answers, fresh_cluster_id: u128) -> Action {
     if let Some(cluster_id) = disk.cluster_id {
         let initial_members = disk.promise.clone().filter(|promise| promise.cluster_id() == cluster_id);
-        return Action::Start { initial_members };
+        return Action::Start { cluster_id, initial_members };
     }
     let seen = Observations { identity, disk, answers };
     if let Some(reason) = seen.describe_copied_disk() {
@@ -148,12 +150,11 @@ pub fn decide(identity: &NodeIdentity, disk: &DiskState, answers: &Answers, fres
     if identity.bootstrap == BootstrapMode::Solo {
         return new_cluster::bootstrap_single(&seen, fresh_cluster_id);
     }
-    let clusters = seen.clusters();
-    let mut ids = clusters.keys();
-    match (ids.next(), ids.next()) {
-        (None, _) => new_cluster::bootstrap(&seen, fresh_cluster_id),
-        (Some(cluster_id), None) => existing_cluster::join_existing(&seen, *cluster_id),
-        (Some(_), Some(_)) => existing_cluster::join_one_of_several(&seen),
+    let cluster_ids: Vec<u128> = seen.clusters().into_keys().collect();
+    match cluster_ids[..] {
+        [] => new_cluster::bootstrap(&seen, fresh_cluster_id),
+        [cluster_id] => existing_cluster::join_existing(&seen, cluster_id),
+        _ => existing_cluster::join_one_of_several(&seen),
     }
 }
 

@@ -6,7 +6,7 @@
 
 use crate::config::Peer;
 use crate::membership::bootstrap_decision::{Action, Answers, DiskState, NodeIdentity, decide};
-use crate::membership::bootstrap_state::{BootstrapState, Disk, DiskFailure};
+use crate::membership::bootstrap_state::{BootstrapState, Disk, DiskFailure, Update};
 use crate::membership::peers::{AskError, JoinAnswer, PeerAnswer, PeerState, Peers, PromiseAnswer};
 use crate::membership::promise::Promise;
 use crate::retry::Backoff;
@@ -69,7 +69,7 @@ pub struct Bootstrapper<P, D> {
 /// Result of an action.
 enum Step {
     Done(Bootstrapped),
-    /// The state has changed: decide again at once.
+    /// A disk has changed, by this action or by a concurrent write: decide again at once.
     Changed,
     /// Nothing has changed: decide again after a pause.
     Idle,
@@ -82,13 +82,14 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
         let mut disk = self.state.watch();
         let mut immediate_rounds = 0;
         loop {
-            // Read before the peers are asked: rule 2 of [`crate::membership::bootstrap_decision`].
+            // The proof in `bootstrap_decision` requires that the disk is read before the peers are asked.
             let seen = disk.borrow_and_update().clone();
             if let Some(failure) = self.state.failure() {
                 return Err(failure.into());
             }
             let answers = if seen.cluster_id.is_some() { Answers::new() } else { self.ask_all().await };
-            let action = decide(&self.identity, &seen, &answers, rng.random_range(1..=u128::MAX));
+            let fresh_cluster_id = rng.random_range(1..=u128::MAX);
+            let action = decide(&self.identity, &seen, &answers, fresh_cluster_id);
             match self.act(&seen, action).await? {
                 Step::Done(bootstrapped) => {
                     self.waiting.send_replace(None);
@@ -101,7 +102,8 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
                 Step::Changed | Step::Idle => {
                     immediate_rounds = 0;
                     let pause = pin!(self.net.sleep(backoff.pause(rng.random())));
-                    if let Either::Left(_) = select(pin!(disk.changed()), pause).await {
+                    let has_disk_changed = matches!(select(pin!(disk.changed()), pause).await, Either::Left(_));
+                    if has_disk_changed {
                         backoff.reset();
                     }
                 }
@@ -112,8 +114,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
     async fn act(&self, seen: &DiskState, action: Action) -> Result<Step, BootstrapError> {
         let node_id = seen.node_id;
         match action {
-            Action::Start { initial_members } => {
-                let cluster_id = seen.cluster_id.expect("only a disk that belongs to a cluster starts Raft");
+            Action::Start { cluster_id, initial_members } => {
                 Ok(Step::Done(Bootstrapped { cluster_id, node_id, initial_members, is_learner: false }))
             }
             Action::CreateSingle(promise) => {
@@ -152,7 +153,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
     async fn propose(&self, seen: &DiskState, promise: &Promise, to: &[String]) -> Result<Step, BootstrapError> {
         if seen.promise.is_none() {
             tracing::warn!("all peers are empty: founding a new cluster with them: {promise}");
-            if !self.state.promise(seen, promise)? {
+            if self.state.promise(seen, promise)? == Update::Outdated {
                 return Ok(Step::Changed);
             }
         }
@@ -200,7 +201,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
     /// Writes the cluster id to the disk, unless the disk has changed since `seen`.
     fn adopt(&self, seen: &DiskState, result: Bootstrapped) -> Result<Step, BootstrapError> {
         let Bootstrapped { cluster_id, node_id, .. } = result;
-        if !self.state.adopt(seen, cluster_id)? {
+        if self.state.adopt(seen, cluster_id)? == Update::Outdated {
             return Ok(Step::Changed);
         }
         tracing::info!(node_id = %format_args!("{node_id:016x}"), "this node belongs to cluster {cluster_id:032x}");
@@ -226,7 +227,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
         join_all(requests).await.into_iter().collect()
     }
 
-    /// Limits the time of a call.
+    /// Limits the time of a call by the clock of `net`, which the simulation replaces.
     pub(super) async fn with_timeout<T>(&self, call: impl Future<Output = Result<T, AskError>>) -> Result<T, AskError> {
         match select(pin!(call), pin!(self.net.sleep(self.call_timeout))).await {
             Either::Left((answer, _)) => answer,
@@ -248,6 +249,7 @@ fn check_answer(peer: &Peer, answer: PeerAnswer) -> Result<PeerAnswer, AskError>
     if answer.name != peer.name {
         return Err(AskError::WrongName { addr: peer.addr.clone(), name: answer.name });
     }
+    // Valid ids are never 0.
     if answer.node_id == 0 || matches!(answer.state, PeerState::Member { cluster_id: 0, .. }) {
         return Err(AskError::MissingId);
     }

@@ -47,6 +47,14 @@ pub trait Disk: Send + Sync + 'static {
     fn adopt(&self, cluster_id: u128) -> Result<(), DiskFailure>;
 }
 
+/// The outcome of a change that was decided on the state `seen`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Update {
+    Written,
+    /// The disk has changed since `seen`, and nothing was written.
+    Outdated,
+}
+
 /// State of a disk until it belongs to a cluster. Used by the bootstrap loop and by the calls of peers.
 pub struct BootstrapState<D> {
     disk: D,
@@ -97,7 +105,7 @@ impl<D: Disk> BootstrapState<D> {
         if let Err(refusal) = check_request(identity, &state, requested) {
             return refused(refusal.to_string(), state.promise);
         }
-        if state.promise.is_some() {
+        if state.promise.as_ref() == Some(requested) {
             return PromiseAnswer::Promised;
         }
         let next = DiskState { promise: Some(requested.clone()), ..state };
@@ -107,20 +115,20 @@ impl<D: Disk> BootstrapState<D> {
         }
     }
 
-    /// Stores a promise. Returns false if the disk has changed since `seen`. Blocks.
-    pub fn promise(&self, seen: &DiskState, promise: &Promise) -> Result<bool, DiskFailure> {
+    /// Stores a promise, unless the disk has changed since `seen`. Blocks.
+    pub fn promise(&self, seen: &DiskState, promise: &Promise) -> Result<Update, DiskFailure> {
         let next = DiskState { promise: Some(promise.clone()), ..seen.clone() };
         self.compare_and_change(seen, next, |disk| disk.make_promise(promise))
     }
 
-    /// Withdraws the promise. Returns false if the disk has changed since `seen`. Blocks.
-    pub fn drop_promise(&self, seen: &DiskState) -> Result<bool, DiskFailure> {
+    /// Withdraws the promise, unless the disk has changed since `seen`. Blocks.
+    pub fn drop_promise(&self, seen: &DiskState) -> Result<Update, DiskFailure> {
         let next = DiskState { promise: None, ..seen.clone() };
         self.compare_and_change(seen, next, D::clear_promise)
     }
 
-    /// Assigns the disk to a cluster. Returns false if the disk has changed since `seen`. Blocks.
-    pub fn adopt(&self, seen: &DiskState, cluster_id: u128) -> Result<bool, DiskFailure> {
+    /// Assigns the disk to a cluster, unless the disk has changed since `seen`. Blocks.
+    pub fn adopt(&self, seen: &DiskState, cluster_id: u128) -> Result<Update, DiskFailure> {
         let next = DiskState { cluster_id: Some(cluster_id), ..seen.clone() };
         self.compare_and_change(seen, next, |disk| disk.adopt(cluster_id))
     }
@@ -129,6 +137,7 @@ impl<D: Disk> BootstrapState<D> {
     pub fn finish_bootstrap(&self) -> Result<(), DiskFailure> {
         let seen = self.state();
         if seen.cluster_id.is_some() && seen.promise.is_some() {
+            // A disk that belongs to a cluster has no other change left, so `Outdated` means that the promise is gone.
             self.drop_promise(&seen)?;
         }
         Ok(())
@@ -139,13 +148,13 @@ impl<D: Disk> BootstrapState<D> {
         seen: &DiskState,
         next: DiskState,
         write: impl FnOnce(&D) -> Result<(), DiskFailure>,
-    ) -> Result<bool, DiskFailure> {
+    ) -> Result<Update, DiskFailure> {
         let lock = self.lock()?;
         if *self.state.borrow() != *seen {
-            return Ok(false);
+            return Ok(Update::Outdated);
         }
         self.change(lock, next, write)?;
-        Ok(true)
+        Ok(Update::Written)
     }
 
     /// Writes to the disk, and then publishes the state `next` or records the failure.

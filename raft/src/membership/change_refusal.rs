@@ -8,7 +8,7 @@ use crate::membership::promise::{MAX_NAME_BYTES, Promise};
 /// A violation of the [rules](super::change_rules). In all variants, `name` and `addr` are those of the requested
 /// member.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Refusal<'a> {
+pub(crate) enum Refusal<'a> {
     // Finding the member.
     #[error(
         "{name:?} is not a member of cluster {cluster_id:032x}, which has {}; `prefixd ctl member list` shows them",
@@ -106,7 +106,7 @@ fn format_ids(ids: &[u64]) -> String {
     ids.join(", ")
 }
 
-/// Appends a full stop, unless the message ends with a question.
+/// Appends a full stop, unless the error ends with a hint in the form of a question.
 fn end_sentence(error: &AskError) -> String {
     let message = error.to_string();
     if message.ends_with('?') { message } else { message + "." }

@@ -1,9 +1,9 @@
 //! Decides on an operator's membership change, without IO.
 //!
-//! No decision may leave the cluster without a voter, or without a quorum of voters that answer. A member is a disk,
+//! No decision may leave the cluster without a voter, or without a quorum of reachable voters. A member is a disk,
 //! and two members have the same name only while a new disk replaces a lost one.
 
-use crate::member::{Member, choose_successor, quorum};
+use crate::member::{MISSING_NODE_ID, Member, choose_successor, quorum};
 use crate::membership::change_refusal::Refusal;
 use crate::membership::peers::{AskError, PeerAnswer, PeerState};
 use crate::membership::promise::is_valid_name;
@@ -24,7 +24,7 @@ pub struct LeaderView<'a> {
     pub members: &'a [Member],
     /// A membership change is in progress: joint, or not committed.
     pub is_changing: bool,
-    /// Members that answered within the longest election timeout, and the leader itself.
+    /// Members that answered within the longest election timeout. The leader always counts as reachable.
     pub reachable: &'a [u64],
     /// Members whose disks are low on space: they accept no log entries and can't lead.
     pub low_on_space: &'a [u64],
@@ -76,16 +76,12 @@ pub enum ResolvedChange {
 /// Decision on a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// The request is already fulfilled. This and the following texts are messages for the operator.
-    Unchanged(String),
+    /// The request is already fulfilled, as the message tells the operator.
+    Unchanged { message: String },
     /// Commit this change.
     Commit(Change),
     /// Transfer leadership to this voter. Requests other than a transfer then go to the new leader.
     TransferLeader(u64),
-    /// There is no such member.
-    UnknownMember(String),
-    /// The request violates a rule.
-    Refuse(String),
     /// Not possible now: another change is in progress.
     Busy,
 }
@@ -106,21 +102,17 @@ pub enum Change {
 }
 
 /// Decides how the leader responds to a request.
-pub fn decide_change(view: &LeaderView<'_>, request: &ResolvedChange) -> Decision {
-    let decision = match view.decide(request) {
-        Ok(decision) => decision,
-        Err(refusal @ Refusal::UnknownMember { .. }) => Decision::UnknownMember(refusal.to_string()),
-        Err(refusal) => Decision::Refuse(refusal.to_string()),
-    };
+pub fn decide_change<'a>(view: &LeaderView<'a>, request: &'a ResolvedChange) -> Result<Decision, Refusal<'a>> {
+    let decision = view.decide(request);
     let needs_stable_membership = match &decision {
-        Decision::Commit(_) => true,
-        // These answers confirm that the request is fulfilled, but an uncommitted change can still be undone.
-        Decision::Unchanged(_) => !matches!(request, ResolvedChange::TransferLeader(_)),
-        Decision::UnknownMember(_) => matches!(request, ResolvedChange::Remove(_)),
-        Decision::TransferLeader(_) | Decision::Refuse(_) | Decision::Busy => false,
+        Ok(Decision::Commit(_)) => true,
+        // These two answers confirm that the request is fulfilled, but an uncommitted change can still be undone.
+        Ok(Decision::Unchanged { .. }) => !matches!(request, ResolvedChange::TransferLeader(_)),
+        Err(Refusal::UnknownMember { .. }) => matches!(request, ResolvedChange::Remove(_)),
+        Ok(Decision::TransferLeader(_) | Decision::Busy) | Err(_) => false,
     };
     if view.is_changing && needs_stable_membership {
-        return Decision::Busy;
+        return Ok(Decision::Busy);
     }
     decision
 }
@@ -139,24 +131,20 @@ impl<'a> LeaderView<'a> {
         }
     }
 
-    /// Finds a member by its name, or else by its id in 16 hexadecimal digits.
-    fn find(&self, name: &'a str) -> Result<&'a Member, Refusal<'a>> {
-        let named: Vec<&Member> = self.members.iter().filter(|member| member.name == name).collect();
-        if named.len() > 1 {
-            let ids = named.iter().map(|member| member.node_id).collect();
-            return Err(Refusal::AmbiguousName { name, ids });
+    /// Finds a member by its name, or else by its id.
+    fn find(&self, name_or_id: &'a str) -> Result<&'a Member, Refusal<'a>> {
+        let named: Vec<&Member> = self.members.iter().filter(|member| member.name == name_or_id).collect();
+        match named[..] {
+            [] => parse_id(name_or_id).and_then(|id| self.member(id)).ok_or_else(|| {
+                let members = self.members.iter().map(|member| member.name.as_str()).collect();
+                Refusal::UnknownMember { name: name_or_id, cluster_id: self.cluster_id, members }
+            }),
+            [member] => Ok(member),
+            _ => {
+                let ids = named.iter().map(|member| member.node_id).collect();
+                Err(Refusal::AmbiguousName { name: name_or_id, ids })
+            }
         }
-        if let [member] = named[..] {
-            return Ok(member);
-        }
-        if name.len() == 16
-            && let Ok(id) = u64::from_str_radix(name, 16)
-            && let Some(member) = self.members.iter().find(|member| member.node_id == id)
-        {
-            return Ok(member);
-        }
-        let members = self.members.iter().map(|member| member.name.as_str()).collect();
-        Err(Refusal::UnknownMember { name, cluster_id: self.cluster_id, members })
     }
 
     fn add(
@@ -171,12 +159,12 @@ impl<'a> LeaderView<'a> {
         let found = found.as_ref().map_err(|error| Refusal::NoNodeAtAddress { name, addr, error })?;
         self.check_identity(name, addr, &found.answer)?;
         let id = found.answer.node_id;
-        if let Some(member) = self.members.iter().find(|member| member.node_id == id) {
+        if let Some(member) = self.member(id) {
             if member.name != name {
                 return Err(Refusal::DiskTaken { name, addr, id, owner: &member.name });
             }
             let role = if member.voter { "voter" } else { "learner" };
-            return Ok(Decision::Unchanged(format!("{name} is a {role} already")));
+            return Ok(Decision::Unchanged { message: format!("{name} is a {role} already") });
         }
         if let Some(owner) = self.members.iter().find(|member| member.name == name) {
             return Err(Refusal::NameTaken { name, id: owner.node_id });
@@ -196,7 +184,7 @@ impl<'a> LeaderView<'a> {
         if answer.name != name {
             return Err(Refusal::WrongName { name, addr, actual: &answer.name });
         }
-        if answer.node_id == 0 {
+        if answer.node_id == MISSING_NODE_ID {
             return Err(Refusal::MissingId { addr });
         }
         match &answer.state {
@@ -206,7 +194,7 @@ impl<'a> LeaderView<'a> {
             PeerState::Promised(promise) if promise.cluster_id() != self.cluster_id => {
                 Err(Refusal::OtherPromise { name, addr, promise })
             }
-            _ => Ok(()),
+            PeerState::Empty | PeerState::Promised(_) | PeerState::Member { .. } => Ok(()),
         }
     }
 
@@ -233,7 +221,7 @@ impl<'a> LeaderView<'a> {
     fn promote(&self, member: &'a Member) -> Result<Decision, Refusal<'a>> {
         let name = &member.name;
         if member.voter {
-            return Ok(Decision::Unchanged(format!("{name} is a voter already")));
+            return Ok(Decision::Unchanged { message: format!("{name} is a voter already") });
         }
         self.check_eligible(member)?;
         let old_disks = self.members.iter().filter(|other| other.name == *name && other.node_id != member.node_id);
@@ -252,9 +240,9 @@ impl<'a> LeaderView<'a> {
     ) -> Result<Decision, Refusal<'a>> {
         let name = &member.name;
         if member.addr == addr {
-            return Ok(Decision::Unchanged(format!("{name} has the address {addr} already")));
+            return Ok(Decision::Unchanged { message: format!("{name} has the address {addr} already") });
         }
-        if member.addr.is_empty() {
+        if !member.has_addr() {
             return Err(Refusal::AddressFromPeerList { name });
         }
         let found = found.as_ref().map_err(|error| Refusal::NotAtNewAddress { name, addr, error })?;
@@ -271,7 +259,7 @@ impl<'a> LeaderView<'a> {
     fn transfer_to(&self, member: &'a Member) -> Result<Decision, Refusal<'a>> {
         let name = &member.name;
         if member.node_id == self.leader {
-            return Ok(Decision::Unchanged(format!("{name} leads already")));
+            return Ok(Decision::Unchanged { message: format!("{name} leads already") });
         }
         if !member.voter {
             return Err(Refusal::NotVoter { name });
@@ -288,7 +276,7 @@ impl<'a> LeaderView<'a> {
         }
     }
 
-    /// Returns the caught-up voter with the longest log, other than the leader and the `excluded` ids.
+    /// Returns the eligible voter with the longest log, other than the leader and the `excluded` ids.
     pub fn successor(&self, excluded: &[u64]) -> Option<u64> {
         let eligible = self
             .voters()
@@ -297,7 +285,7 @@ impl<'a> LeaderView<'a> {
         choose_successor(eligible.map(|voter| (voter.node_id, self.matched.get(&voter.node_id))))
     }
 
-    /// Checks that a member answers, has disk space, and lags by at most `max_lag` log entries.
+    /// Checks that a member can become a voter or the leader: it is reachable, has disk space, and has caught up.
     fn check_eligible(&self, member: &'a Member) -> Result<(), Refusal<'a>> {
         let name = &member.name;
         if !self.is_reachable(member.node_id) {
@@ -314,6 +302,10 @@ impl<'a> LeaderView<'a> {
         Ok(())
     }
 
+    fn member(&self, id: u64) -> Option<&'a Member> {
+        self.members.iter().find(|member| member.node_id == id)
+    }
+
     fn voters(&self) -> impl Iterator<Item = &'a Member> {
         self.members.iter().filter(|member| member.voter)
     }
@@ -321,6 +313,11 @@ impl<'a> LeaderView<'a> {
     fn is_reachable(&self, id: u64) -> bool {
         id == self.leader || self.reachable.contains(&id)
     }
+}
+
+/// Parses a node id as operators see it: exactly 16 hexadecimal digits.
+fn parse_id(text: &str) -> Option<u64> {
+    if text.len() == 16 { u64::from_str_radix(text, 16).ok() } else { None }
 }
 
 /// Describes how many voters can fail.

@@ -83,7 +83,7 @@ pub(super) async fn change_voters<C: RaftTypes>(
     Ok(())
 }
 
-/// Commits a change that isn't about the voters.
+/// Commits a change of learners or addresses, which leaves the voters as they are.
 async fn change_nodes<C: RaftTypes>(
     raft: &Raft<C, impl RaftStateMachine<C>>,
     change: ChangeMembers<u64, MemberNode>,

@@ -46,7 +46,11 @@ pub struct UnsupportedLevel {
     pub own_max: u32,
 }
 
-/// Returns the highest level that all members support, if it is above `current`. The leader supports up to `own_max`.
+/// Returns the highest level that all members support, or `None` if the cluster needs no upgrade. The leader supports
+/// up to `own_max`.
+///
+/// # Errors
+/// Some of the `others` support less than the leader, and nothing above `current`.
 pub fn level_to_propose(current: u32, own_max: u32, others: &[MemberSupport]) -> Result<Option<u32>, UpgradeBlocked> {
     let supported = |member: &MemberSupport| member.feature_max.unwrap_or(current);
     let lowest = others.iter().map(supported).fold(own_max, u32::min);

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 pub(crate) enum IdentityFiles {
     /// Holds the lock of the data directory.
     Locked(DataDir),
-    /// The node runs without its data directory. Every write fails.
+    /// The node runs without its data directory. It reads as an empty disk, and every write fails.
     Unavailable { node_id: u64 },
 }
 
@@ -61,7 +61,8 @@ impl Disk for IdentityFiles {
     }
 
     fn make_promise(&self, promise: &Promise) -> Result<(), DiskFailure> {
-        let stored = prefixd_storage::Promise { cluster_id: promise.cluster_id(), members: promise.members().to_vec() };
+        let members = promise.founders().iter().map(|founder| (founder.name.clone(), founder.node_id)).collect();
+        let stored = prefixd_storage::Promise { cluster_id: promise.cluster_id(), members };
         stored.make(&self.dir()?.promise_path()).map_err(DiskFailure::new)
     }
 

@@ -1,9 +1,10 @@
 //! The first membership of a new cluster.
 //!
-//! This membership must be identical on all founders, whose peer lists may have different addresses, so it has none.
-//! The first leader then adds the addresses that it uses. A node that joins later can therefore reach all members, even
-//! if its own `--peers` lists only some.
+//! The first membership contains no addresses, because it must be identical on all founders, whose peer lists may
+//! differ in their addresses. The first leader then adds the addresses that it uses. A node that joins later can
+//! therefore reach all members, even if its own `--peers` lists only some.
 
+use crate::member::Member;
 use crate::membership::commit;
 use crate::membership::promise::Promise;
 use crate::membership::raft_metrics::is_changing;
@@ -26,21 +27,23 @@ impl MembershipState {
         }
         let config = &self.context.config;
         let mut found = BTreeMap::new();
-        for member in current_members(&metrics).into_iter().filter(|member| member.addr.is_empty()) {
-            let announced = match &config.advertise_addr {
-                Some(own_addr) if member.node_id == me.node_id => own_addr,
-                _ => &member.addr,
-            };
-            let addr = self.context.dialer.addr(&member.name, announced);
-            if !addr.is_empty() {
-                found.insert(member.node_id, MemberNode { name: member.name, addr });
+        for mut member in current_members(&metrics).into_iter().filter(|member| !member.has_addr()) {
+            if member.node_id == me.node_id
+                && let Some(own_addr) = &config.advertise_addr
+            {
+                member.addr.clone_from(own_addr);
+            }
+            // An address in the peer list takes precedence.
+            member.addr = self.context.dialer.addr(&member.name, &member.addr);
+            if member.has_addr() {
+                found.insert(member.node_id, MemberNode { name: member.name, addr: member.addr });
             }
         }
         if found.is_empty() {
             return;
         }
-        let changed = commit::update_nodes(&raft, found);
-        match tokio::time::timeout(config.timing.propose_timeout, changed).await {
+        let update = commit::update_nodes(&raft, found);
+        match tokio::time::timeout(config.timing.propose_timeout, update).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "could not add addresses to the membership"),
             Err(_) => tracing::warn!("could not add addresses to the membership in time"),
@@ -67,8 +70,8 @@ where
     C: RaftTypes,
     M: RaftStateMachine<C>,
 {
-    let node = |(name, id): &(String, u64)| (*id, MemberNode { name: name.clone(), addr: String::new() });
-    let members: BTreeMap<u64, MemberNode> = promise.members().iter().map(node).collect();
+    let node = |Member { node_id, name, addr, .. }| (node_id, MemberNode { name, addr });
+    let members: BTreeMap<u64, MemberNode> = promise.as_members().into_iter().map(node).collect();
     match raft.initialize(members).await {
         // NotAllowed: the log or the vote shows that Raft was initialized before.
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}

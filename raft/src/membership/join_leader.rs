@@ -24,12 +24,11 @@ impl MembershipState {
         let metrics = self.context.metrics();
         let members =
             metrics.map(|metrics| members_to_wire(metrics.membership_config.membership())).unwrap_or_default();
-        join_answer_to_wire(self.join_answer(request).await, members)
+        join_answer_to_wire(self.validate_and_advance_join(request).await, members)
     }
 
-    async fn join_answer(&self, request: wire::JoinRequest) -> JoinAnswer {
+    async fn validate_and_advance_join(&self, request: wire::JoinRequest) -> JoinAnswer {
         let refused = |reason: String| JoinAnswer::Refused { reason };
-        let busy = |reason: &str| JoinAnswer::Busy { reason: reason.into() };
         let (Some(member), Ok(cluster_id)) = (request.member, cluster_id_from_wire(&request.cluster_id)) else {
             return refused("the request names no member or no cluster".into());
         };
@@ -40,6 +39,20 @@ impl MembershipState {
                 request.feature_max
             ));
         }
+        let request = JoinRequest {
+            node_id: member.node_id,
+            name: member.name,
+            addr: member.node_addr,
+            cluster_id,
+            promotion: request.promotion,
+            is_additional: request.is_additional,
+        };
+        self.advance_join(request).await
+    }
+
+    /// Takes the next step for a joining node, if this node leads.
+    async fn advance_join(&self, request: JoinRequest) -> JoinAnswer {
+        let busy = |reason: &str| JoinAnswer::Busy { reason: reason.into() };
         let Some((me, raft)) = self.context.raft() else {
             return busy("this node belongs to no cluster yet");
         };
@@ -52,14 +65,6 @@ impl MembershipState {
         if is_newly_elected(&metrics) {
             return busy("the leader was only just elected");
         }
-        let request = JoinRequest {
-            node_id: member.node_id,
-            name: member.name,
-            addr: member.node_addr,
-            cluster_id,
-            promotion: request.promotion,
-            is_additional: request.is_additional,
-        };
         let config = &self.context.config;
         let peer_names: Vec<String> = config.peers.iter().map(|peer| peer.name.clone()).collect();
         let view = JoinView {
@@ -76,8 +81,8 @@ impl MembershipState {
         match next_join_step(&view, &request) {
             JoinStep::AlreadyVoter => JoinAnswer::Voter,
             JoinStep::WaitCatchUp => JoinAnswer::Learner,
-            JoinStep::Refuse(reason) => JoinAnswer::Refused { reason },
-            JoinStep::Busy(reason) => JoinAnswer::Busy { reason },
+            JoinStep::Refuse(reason) => JoinAnswer::Refused { reason: reason.to_string() },
+            JoinStep::Busy(reason) => busy(&reason.to_string()),
             JoinStep::Commit(change) => self.run_join_change(raft, change, request).await,
         }
     }
@@ -95,7 +100,7 @@ impl MembershipState {
         match task.await {
             Ok(Ok(answer)) => answer,
             Ok(Err(error)) => JoinAnswer::Busy { reason: error.to_string() },
-            Err(error) => JoinAnswer::Busy { reason: error.to_string() },
+            Err(task_failure) => JoinAnswer::Busy { reason: task_failure.to_string() },
         }
     }
 
@@ -117,8 +122,8 @@ impl MembershipState {
         let Some((_, raft)) = self.context.raft() else { return };
         let Ok(_one_at_a_time) = self.change_lock.try_lock() else { return };
         let timing = &self.context.config.timing;
-        let removed = remove_stale_learners(&raft, timing.election_max);
-        match tokio::time::timeout(timing.propose_timeout, removed).await {
+        let removal = remove_stale_learners(&raft, timing.election_max);
+        match tokio::time::timeout(timing.propose_timeout, removal).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "could not remove stale learners"),
             Err(_) => tracing::warn!("could not remove stale learners in time"),
@@ -145,10 +150,10 @@ where
     commit::change_voters(raft, ChangeMembers::AddVoterIds(BTreeSet::new())).await
 }
 
-/// Removes learners that haven't answered within `recent`, and whose name now belongs to a newer disk.
+/// Removes learners that haven't answered within `max_silence`, and whose name now belongs to a newer disk.
 pub(crate) async fn remove_stale_learners<C, M>(
     raft: &openraft::Raft<C, M>,
-    recent: Duration,
+    max_silence: Duration,
 ) -> Result<(), CommitError>
 where
     C: RaftTypes,
@@ -159,7 +164,7 @@ where
         return Ok(());
     }
     let stale: BTreeSet<u64> =
-        stale_learners(&current_members(&metrics), &reachable_ids(&metrics, recent)).into_iter().collect();
+        stale_learners(&current_members(&metrics), &reachable_ids(&metrics, max_silence)).into_iter().collect();
     if stale.is_empty() {
         return Ok(());
     }
@@ -167,7 +172,7 @@ where
     commit::remove_learners(raft, stale).await
 }
 
-/// Commits a change, and returns the answer for the joining node.
+/// Commits a change, and returns the answer for the joining node. Holds the change lock until then.
 pub(crate) async fn execute_join_change<C, M>(
     raft: openraft::Raft<C, M>,
     change: JoinChange,

@@ -59,7 +59,8 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
         }
     }
 
-    /// Asks the leader once to add this disk again after its removal. Returns true if it is a member now.
+    /// Asks the leader once to add this disk again after its removal. Returns true if it is a member now, and false
+    /// after a refusal or a failed call.
     pub async fn ask_to_return(&self, cluster_id: u128) -> bool {
         let answer = self.ask_leader(&self.join_request(cluster_id), self.other_nodes()).await;
         matches!(answer, Ok(JoinAnswer::Learner | JoinAnswer::Voter))
@@ -77,18 +78,19 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
         }
     }
 
-    /// Asks the peers in `via` in turn, and follows their redirects, until the leader answers.
+    /// Asks the peers in `via` in turn, and follows their redirects, until the leader answers. Returns `NotLeader`
+    /// if no answer leads to the leader, or if `via` is empty.
     pub(super) async fn ask_leader(&self, request: &JoinRequest, via: Vec<Peer>) -> Result<JoinAnswer, NoPeerAnswered> {
         let mut errors = Vec::new();
-        let mut has_no_leader = false;
+        let mut has_any_answered = false;
         for peer in via {
             match self.ask_with_redirects(peer, request).await {
-                Ok(JoinAnswer::NotLeader { .. }) => has_no_leader = true,
+                Ok(JoinAnswer::NotLeader { .. }) => has_any_answered = true,
                 Ok(answer) => return Ok(answer),
                 Err(error) => errors.push(error),
             }
         }
-        if has_no_leader || errors.is_empty() {
+        if has_any_answered || errors.is_empty() {
             return Ok(JoinAnswer::NotLeader { leader: None });
         }
         Err(NoPeerAnswered(errors))

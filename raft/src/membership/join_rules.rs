@@ -3,7 +3,7 @@
 //! A node that has lost its disk returns with the same name and a new id. The leader replaces the old disk only while
 //! it has no contact with it, so a node that is started with a wrong name can't replace a running member.
 
-use crate::member::{Member, quorum};
+use crate::member::{MISSING_NODE_ID, Member, quorum};
 use crate::membership::peers::JoinRequest;
 use crate::membership::promise::{MAX_NAME_BYTES, is_valid_name};
 
@@ -19,7 +19,7 @@ pub struct JoinView<'a> {
     pub members: &'a [Member],
     /// A membership change is in progress: joint, or not committed.
     pub is_changing: bool,
-    /// Members that answered the leader within the longest election timeout.
+    /// Members that answered the leader within the longest election timeout, and the leader itself.
     pub reachable: &'a [u64],
     /// Last log index known to be on the joining node's disk.
     pub matched: Option<u64>,
@@ -39,9 +39,9 @@ pub enum JoinStep {
     /// The membership must be changed.
     Commit(JoinChange),
     /// The node cannot join. The reason is for its operator.
-    Refuse(String),
+    Refuse(JoinRefusal),
     /// The node can't join now, for this reason, and should ask again.
-    Busy(String),
+    Busy(JoinDelay),
 }
 
 /// A membership change for a joining node.
@@ -53,39 +53,71 @@ pub enum JoinChange {
     Promote { remove: Vec<u64>, add: u64 },
 }
 
+/// Why a node can't join with its current name and disk.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum JoinRefusal {
+    #[error("this is cluster {own:032x}, not {requested:032x}")]
+    OtherCluster { own: u128, requested: u128 },
+    #[error("a member needs an id and a name of 1 to {MAX_NAME_BYTES} bytes")]
+    Malformed,
+    #[error("the disk {node_id:016x} is the member {owner}, not {name}")]
+    DiskTaken { node_id: u64, owner: String, name: String },
+    #[error("the leader itself has the name {name}: two nodes were started with it")]
+    NameOfLeader { name: String },
+    #[error(
+        "the disk {node_id:016x} of {name} was removed from the cluster; stop this node, or run `prefixd ctl member \
+         add {name} {addr}` to add it again"
+    )]
+    Removed { node_id: u64, name: String, addr: String },
+}
+
+/// Why a node can't join yet.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum JoinDelay {
+    #[error("another change of the membership is in progress")]
+    OtherChange,
+    #[error("the name {name} is held by the disk {node_id:016x}, which is still active")]
+    OldDiskActive { name: String, node_id: u64 },
+    #[error("the leader has no contact with a quorum of the voters")]
+    NoQuorum,
+    #[error(
+        "no member has the name {name}, and the leader's --peers ({}) lacks it; run `prefixd ctl member add {name} \
+         {addr}`, or start the members with it in --peers",
+        peer_names.join(",")
+    )]
+    UnknownName { name: String, addr: String, peer_names: Vec<String> },
+}
+
 /// Decides on the next step for `joiner`.
 pub fn next_join_step(view: &JoinView<'_>, joiner: &JoinRequest) -> JoinStep {
-    if let Err(error) = check_joiner(view, joiner) {
-        return JoinStep::Refuse(error.to_string());
+    if let Err(refusal) = check_joiner(view, joiner) {
+        return JoinStep::Refuse(refusal);
     }
     if view.is_changing {
-        return JoinStep::Busy("another change of the membership is in progress".into());
+        return JoinStep::Busy(JoinDelay::OtherChange);
     }
     let as_member = view.members.iter().find(|member| member.node_id == joiner.node_id);
     if as_member.is_some_and(|member| member.voter) {
         return JoinStep::AlreadyVoter;
     }
-    let is_new_name = view.members.iter().all(|member| member.name != joiner.name);
-    if is_new_name && let Some(step) = step_for_new_name(view, joiner) {
-        return step;
+    if view.members.iter().all(|member| member.name != joiner.name) {
+        return step_for_new_name(view, joiner);
     }
     let old_disks: Vec<&Member> =
         view.members.iter().filter(|member| member.name == joiner.name && member.node_id != joiner.node_id).collect();
-    if let Some(alive) = old_disks.iter().find(|member| view.reachable.contains(&member.node_id)) {
-        let Member { name, node_id: id, .. } = alive;
-        return JoinStep::Busy(format!("the name {name} is held by the disk {id:016x}, which is still active"));
+    if let Some(active) = old_disks.iter().find(|member| view.reachable.contains(&member.node_id)) {
+        return JoinStep::Busy(JoinDelay::OldDiskActive { name: active.name.clone(), node_id: active.node_id });
     }
     if as_member.is_none() {
         let learners = old_disks.iter().filter(|member| !member.voter);
         return JoinStep::Commit(JoinChange::AddLearner { replace: learners.map(|member| member.node_id).collect() });
     }
-    match view.matched {
-        Some(matched) if view.last_log_index.saturating_sub(matched) <= view.max_lag => {
-            let remove = old_disks.iter().map(|member| member.node_id).collect();
-            JoinStep::Commit(JoinChange::Promote { remove, add: joiner.node_id })
-        }
-        _ => JoinStep::WaitCatchUp,
+    let has_caught_up = view.matched.is_some_and(|matched| view.last_log_index.saturating_sub(matched) <= view.max_lag);
+    if !has_caught_up {
+        return JoinStep::WaitCatchUp;
     }
+    let remove = old_disks.iter().map(|member| member.node_id).collect();
+    JoinStep::Commit(JoinChange::Promote { remove, add: joiner.node_id })
 }
 
 /// Learners to remove: lost disks that were never promoted, and whose name now belongs to a newer disk. The leader must
@@ -98,59 +130,39 @@ pub fn stale_learners(members: &[Member], reachable: &[u64]) -> Vec<u64> {
     unreachable_learners.filter(|learner| has_active_voter(&learner.name)).map(|learner| learner.node_id).collect()
 }
 
-/// Why a node can never join with its current name and disk.
-#[derive(Debug, thiserror::Error)]
-enum InvalidJoiner<'a> {
-    #[error("this is cluster {own:032x}, not {requested:032x}")]
-    OtherCluster { own: u128, requested: u128 },
-    #[error("a member needs an id and a name of 1 to {MAX_NAME_BYTES} bytes")]
-    Malformed,
-    #[error("the disk {node_id:016x} is the member {owner}, not {name}")]
-    DiskTaken { node_id: u64, owner: &'a str, name: &'a str },
-    #[error("the leader itself has the name {name}: two nodes were started with it")]
-    NameOfLeader { name: &'a str },
-}
-
-fn check_joiner<'a>(view: &JoinView<'a>, joiner: &'a JoinRequest) -> Result<(), InvalidJoiner<'a>> {
+fn check_joiner(view: &JoinView<'_>, joiner: &JoinRequest) -> Result<(), JoinRefusal> {
     let JoinRequest { node_id, name, cluster_id, .. } = joiner;
     if *cluster_id != view.cluster_id {
-        return Err(InvalidJoiner::OtherCluster { own: view.cluster_id, requested: *cluster_id });
+        return Err(JoinRefusal::OtherCluster { own: view.cluster_id, requested: *cluster_id });
     }
-    if *node_id == 0 || !is_valid_name(name) {
-        return Err(InvalidJoiner::Malformed);
+    if *node_id == MISSING_NODE_ID || !is_valid_name(name) {
+        return Err(JoinRefusal::Malformed);
     }
     if let Some(owner) = view.members.iter().find(|member| member.node_id == *node_id && member.name != *name) {
-        return Err(InvalidJoiner::DiskTaken { node_id: *node_id, owner: &owner.name, name });
+        return Err(JoinRefusal::DiskTaken { node_id: *node_id, owner: owner.name.clone(), name: name.clone() });
     }
     let has_name_of_leader = view.members.iter().any(|member| member.node_id == view.leader && member.name == *name);
     if has_name_of_leader && *node_id != view.leader {
-        return Err(InvalidJoiner::NameOfLeader { name });
+        return Err(JoinRefusal::NameOfLeader { name: name.clone() });
     }
     Ok(())
 }
 
-/// Refuses or delays a node whose name no member has. Returns `None` if the node may be added.
-fn step_for_new_name(view: &JoinView<'_>, joiner: &JoinRequest) -> Option<JoinStep> {
-    let JoinRequest { node_id, name, addr, .. } = joiner;
-    if joiner.promotion && !has_quorum(view) {
-        // Another node may lead by now, and have added this one.
-        return Some(JoinStep::Busy("the leader has no contact with a quorum of the voters".into()));
-    }
-    // The node was a learner until an operator removed it. It must not undo that.
+/// Decides on a node whose name no member has.
+fn step_for_new_name(view: &JoinView<'_>, joiner: &JoinRequest) -> JoinStep {
+    let JoinRequest { node_id, name, addr, .. } = joiner.clone();
     if joiner.promotion {
-        return Some(JoinStep::Refuse(format!(
-            "the disk {node_id:016x} of {name} was removed from the cluster; stop this node, or run `prefixd ctl \
-             member add {name} {addr}` to add it again"
-        )));
+        if !has_quorum(view) {
+            // Another node may lead by now, and have added the joiner.
+            return JoinStep::Busy(JoinDelay::NoQuorum);
+        }
+        // The joiner was a learner until an operator removed it, and must not undo the removal.
+        return JoinStep::Refuse(JoinRefusal::Removed { node_id, name, addr });
     }
-    if joiner.is_additional || view.peer_names.contains(name) {
-        return None;
+    if !joiner.is_additional && !view.peer_names.contains(&name) {
+        return JoinStep::Busy(JoinDelay::UnknownName { name, addr, peer_names: view.peer_names.to_vec() });
     }
-    Some(JoinStep::Busy(format!(
-        "no member has the name {name}, and the leader's --peers ({}) lacks it; run `prefixd ctl member add {name} \
-         {addr}`, or start the members with it in --peers",
-        view.peer_names.join(",")
-    )))
+    JoinStep::Commit(JoinChange::AddLearner { replace: Vec::new() })
 }
 
 fn has_quorum(view: &JoinView<'_>) -> bool {

@@ -36,7 +36,8 @@ impl MembershipState {
     /// If this node leads, transfers leadership to the voter with the longest log. If that fails, tries the next best
     /// voter.
     pub(crate) async fn resign(&self, own_id: u64, raft: &Raft) {
-        // Wait for a change in progress, which the next leader would finish only at its periodic check.
+        // Wait for a change in progress, which the next leader would finish only at its periodic check. After the
+        // timeout, the transfer proceeds without the lock.
         let _one_at_a_time = tokio::time::timeout(CHANGE_WAIT, self.change_lock.lock()).await;
         let mut tried = Vec::new();
         while tried.len() < MAX_SUCCESSORS {
@@ -71,35 +72,22 @@ impl MembershipState {
         raft: &Raft,
         successor: u64,
     ) -> Result<u64, TransferError> {
-        let mut watched = raft.metrics();
-        let term = watched.borrow_watched().current_term;
+        let term = raft.metrics().borrow_watched().current_term;
         raft.trigger().transfer_leader(successor).await.map_err(|error| TransferError::NotStarted(Box::new(error)))?;
-        let leader_elected = async {
-            loop {
-                let leader = {
-                    let metrics = watched.borrow_watched();
-                    metrics.current_leader.filter(|id| *id != own_id || metrics.current_term > term)
-                };
-                if let Some(leader) = leader {
-                    return Ok(leader);
-                }
-                watched.changed().await.map_err(|_| TransferError::RaftEnded)?;
-            }
-        };
         let limit = self.context.config.timing.propose_timeout;
         let new_leader = async {
             tokio::select! {
-                leader = leader_elected => leader,
-                leader = self.leader_after(successor, term) => leader,
+                leader = watch_for_leader(raft, own_id, term) => leader,
+                leader = self.poll_for_leader(successor, term) => leader,
             }
         };
         let leader = tokio::time::timeout(limit, new_leader).await.map_err(|_| TransferError::TimedOut(limit))??;
         if leader == own_id { Err(TransferError::Reelected) } else { Ok(leader) }
     }
 
-    /// Polls the successor until it knows the leader of a term after `term`. Failed polls are tolerated for one
-    /// election timeout.
-    async fn leader_after(&self, successor: u64, term: u64) -> Result<u64, TransferError> {
+    /// Polls the successor until it knows the leader of a term after `term`. Failed polls are tolerated during the
+    /// first election timeout. The caller limits the total time.
+    async fn poll_for_leader(&self, successor: u64, term: u64) -> Result<u64, TransferError> {
         let answer_due = Instant::now() + self.context.config.timing.election_max;
         loop {
             tokio::time::sleep(ASK_INTERVAL).await;
@@ -118,5 +106,20 @@ impl MembershipState {
                 return Ok(leader);
             }
         }
+    }
+}
+
+/// Waits until this node knows another leader, or is itself the leader of a term after `term`.
+async fn watch_for_leader(raft: &Raft, own_id: u64, term: u64) -> Result<u64, TransferError> {
+    let mut watched = raft.metrics();
+    loop {
+        let leader = {
+            let metrics = watched.borrow_watched();
+            metrics.current_leader.filter(|id| *id != own_id || metrics.current_term > term)
+        };
+        if let Some(leader) = leader {
+            return Ok(leader);
+        }
+        watched.changed().await.map_err(|_| TransferError::RaftEnded)?;
     }
 }

@@ -35,7 +35,7 @@ fn lag(metrics: &RaftMetrics<TypeConfig>, id: u64) -> Option<u64> {
     Some(metrics.last_log_index.unwrap_or(0).saturating_sub(matched))
 }
 
-/// Milliseconds since the leader's last contact with a member; 0 for the leader itself.
+/// Milliseconds since the leader's last contact with a member; 0 for the leader itself. Only the leader knows it.
 pub(crate) fn heard_ms(metrics: &RaftMetrics<TypeConfig>, id: u64) -> Option<u64> {
     if id == metrics.id && metrics.state == ServerState::Leader {
         return Some(0);

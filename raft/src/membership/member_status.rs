@@ -10,13 +10,16 @@ use prefixd_proto::admin as wire;
 use prefixd_proto::node::{PeerStatusResponse, Progress};
 use tokio::time::Instant;
 
+/// Time for the leader to ask all members and to respond, in multiples of `election_max`.
+const LEADER_WAIT_TIMEOUTS: u32 = 2;
+
 impl MembershipState {
     /// Lists the members as the leader sees them, or as this node does if no leader answers.
     pub(crate) async fn list_members(&self) -> wire::ListMembersResponse {
         let Some(mut list) = self.fetch_members_from_leader().await else {
             return self.list_members_locally().await;
         };
-        // A member that doesn't answer the leader may still answer this node.
+        // A member that doesn't answer the leader may still answer this node. Only an answer sets `ready`.
         let polled = self.polled_members().members;
         let unanswered = list.members.iter_mut().filter(|row| row.ready.is_none());
         for row in unanswered {
@@ -28,15 +31,16 @@ impl MembershipState {
         list
     }
 
+    /// Returns `None` unless another node answers as the leader. Errors are ignored, because the local list is a
+    /// substitute that shows who is unreachable.
     async fn fetch_members_from_leader(&self) -> Option<wire::ListMembersResponse> {
         let Leader::Other { addr, .. } = self.leader() else { return None };
         let mut client = self.admin_client(&addr).ok()?;
-        let limit = self.context.config.timing.election_max * 2;
+        let limit = self.context.config.timing.election_max * LEADER_WAIT_TIMEOUTS;
         let request = with_timeout(wire::ListMembersRequest { forwarded: true }, limit);
-        match tokio::time::timeout(limit, client.list_members(request)).await {
-            Ok(Ok(response)) if response.get_ref().from_leader => Some(response.into_inner()),
-            _ => None,
-        }
+        let response = tokio::time::timeout(limit, client.list_members(request)).await.ok()?;
+        let list = response.ok()?.into_inner();
+        list.from_leader.then_some(list)
     }
 
     /// Asks the other members for their status, and lists all members as this node sees them.
@@ -107,6 +111,7 @@ fn add_peer_status(row: &mut wire::MemberStatus, status: &PeerStatusResponse) {
     row.release.clone_from(&status.release);
     row.feature_max = Some(status.feature_max);
     row.ready = Some(status.ready);
+    // A peer that can't measure its memory sends 0.
     row.resident_bytes = (status.resident_bytes > 0).then_some(status.resident_bytes);
     row.low_disk_space = status.low_disk_space;
     row.cannot_call.clone_from(&status.cannot_call);

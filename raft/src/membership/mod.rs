@@ -18,7 +18,7 @@ pub(crate) mod admin_forwarding;
 pub(crate) mod bootstrap_decision;
 pub(crate) mod bootstrap_loop;
 pub(crate) mod bootstrap_state;
-mod change_refusal;
+pub(crate) mod change_refusal;
 pub(crate) mod change_rules;
 pub(crate) mod commit;
 pub(crate) mod feature_level;

@@ -12,6 +12,7 @@ pub(crate) fn no_leader_message(context: &Context) -> Option<String> {
         Some(id) => {
             let node = metrics.membership_config.membership().get_node(&id);
             let name = node.map_or("a former member", |node| node.name.as_str());
+            // The address of a founder is empty until a leader has recorded it.
             let addr = context.addr_of(&metrics, id).filter(|addr| !addr.is_empty());
             let addr = addr.as_deref().unwrap_or("an unknown address");
             let silent_seconds = context.leader_silence().as_secs_f64();

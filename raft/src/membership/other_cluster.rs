@@ -8,8 +8,8 @@ use crate::membership::removal::PeerView;
 use prefixd_proto::finding::{Finding, Severity};
 use std::collections::BTreeMap;
 
-/// Returns an explanation for the operator if this member of `cluster_id` must not serve, because another cluster has a
-/// leader and more of the nodes in `--peers`. `views` are those of the other nodes in `--peers`.
+/// Returns an explanation for the operator if this member of `cluster_id` must not serve, because the largest other
+/// cluster has a leader and more nodes of `--peers` than this node's cluster. `views` must exclude this node.
 pub fn detect_other_cluster(cluster_id: u128, views: &[PeerView]) -> Option<String> {
     let mut clusters: BTreeMap<u128, Vec<&PeerView>> = BTreeMap::new();
     for view in views {

@@ -36,7 +36,7 @@ impl Peers for PeerCalls {
     }
 
     async fn join(&self, peer: &Peer, request: &JoinRequest) -> Result<JoinAnswer, AskError> {
-        // Peers are asked in turn, so a peer that is down must not use up the long time limit of a join.
+        // A status call detects quickly that the peer is down. A join would wait much longer, and delay the next peer.
         self.0.peer_statuses.ask(&peer.addr).await?;
         let member = wire::Member {
             node_id: request.node_id,
@@ -53,20 +53,25 @@ impl Peers for PeerCalls {
         };
         let mut client = self.0.dialer.node_client(&peer.addr, Purpose::Requests)?;
         let answer = client.join(request).await.map_err(PeerError::from)?.into_inner();
-        Ok(match answer.outcome() {
-            Outcome::Learner => JoinAnswer::Learner,
-            Outcome::Voter => JoinAnswer::Voter,
-            Outcome::Refused => JoinAnswer::Refused { reason: answer.reason },
-            Outcome::Busy | Outcome::Unspecified => JoinAnswer::Busy { reason: answer.reason },
-            Outcome::NotLeader => {
-                let leader =
-                    answer.leader.and_then(|id| answer.members.into_iter().find(|member| member.node_id == id));
-                JoinAnswer::NotLeader { leader: leader.map(member_from_wire) }
-            }
-        })
+        Ok(join_answer_from_wire(answer))
     }
 }
 
+fn join_answer_from_wire(answer: wire::JoinResponse) -> JoinAnswer {
+    match answer.outcome() {
+        Outcome::Learner => JoinAnswer::Learner,
+        Outcome::Voter => JoinAnswer::Voter,
+        Outcome::Refused => JoinAnswer::Refused { reason: answer.reason },
+        // An outcome that this release doesn't know is retried.
+        Outcome::Busy | Outcome::Unspecified => JoinAnswer::Busy { reason: answer.reason },
+        Outcome::NotLeader => {
+            let leader = answer.leader.and_then(|id| answer.members.into_iter().find(|member| member.node_id == id));
+            JoinAnswer::NotLeader { leader: leader.map(member_from_wire) }
+        }
+    }
+}
+
+/// Encodes an answer. The receiver looks up the leader in `members`.
 pub(crate) fn join_answer_to_wire(answer: JoinAnswer, members: Vec<wire::Member>) -> wire::JoinResponse {
     let mut response = wire::JoinResponse { members, ..Default::default() };
     let outcome = match answer {

@@ -33,7 +33,7 @@ pub struct PeerAnswer {
     pub name: String,
     /// Id of its disk.
     pub node_id: u64,
-    /// Names in its peer list, sorted, itself included.
+    /// Names in its peer list, sorted.
     pub peer_names: Vec<String>,
     pub state: PeerState,
 }
@@ -85,7 +85,7 @@ pub enum JoinAnswer {
     Busy { reason: String },
 }
 
-/// A call to a peer has no usable answer.
+/// A call to a peer has no usable answer. The message is meant to follow the name of the peer.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum AskError {
     #[error(transparent)]

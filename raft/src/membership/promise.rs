@@ -1,7 +1,7 @@
 //! Promise to create a cluster: its id and its initial members. Every initial member stores it before the cluster
 //! exists.
 
-use crate::member::Member;
+use crate::member::{MISSING_NODE_ID, Member};
 use crate::types::InvalidClusterId;
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,8 +16,16 @@ pub const MAX_NAME_BYTES: usize = 255;
 pub struct Promise {
     /// Id of the new cluster.
     cluster_id: u128,
-    /// Name and disk id of each initial member, sorted by name.
-    members: Vec<(String, u64)>,
+    /// Sorted by name.
+    founders: Vec<Founder>,
+}
+
+/// An initial member of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Founder {
+    pub name: String,
+    /// Id of its disk.
+    pub node_id: u64,
 }
 
 /// A rule that a promise violates. Operators know a promise as a *founding list*.
@@ -45,7 +53,7 @@ pub fn is_valid_name(name: &str) -> bool {
 }
 
 impl Promise {
-    /// Validates a promise. `members` has the name and the disk id of each founder, sorted by name.
+    /// Validates a promise. As in the promise file, `members` has each founder's name and disk id, sorted by name.
     pub fn new(cluster_id: u128, members: Vec<(String, u64)>) -> Result<Promise, InvalidPromise> {
         if cluster_id == 0 {
             return Err(InvalidPromise::ZeroClusterId);
@@ -61,14 +69,15 @@ impl Promise {
                 return Err(InvalidPromise::Unsorted { name: name.clone(), next: next.clone() });
             }
         }
-        if let Some((name, _)) = members.iter().find(|(_, id)| *id == 0) {
+        if let Some((name, _)) = members.iter().find(|(_, id)| *id == MISSING_NODE_ID) {
             return Err(InvalidPromise::ZeroNodeId { name: name.clone() });
         }
         let ids: BTreeSet<u64> = members.iter().map(|(_, id)| *id).collect();
         if ids.len() != members.len() {
             return Err(InvalidPromise::DuplicateNodeId);
         }
-        Ok(Promise { cluster_id, members })
+        let founders = members.into_iter().map(|(name, node_id)| Founder { name, node_id }).collect();
+        Ok(Promise { cluster_id, founders })
     }
 
     /// Id of the new cluster.
@@ -76,34 +85,33 @@ impl Promise {
         self.cluster_id
     }
 
-    /// Name and disk id of each initial member, sorted by name.
-    pub fn members(&self) -> &[(String, u64)] {
-        &self.members
+    /// The founders, sorted by name.
+    pub fn founders(&self) -> &[Founder] {
+        &self.founders
     }
 
-    /// The initial members, without addresses.
+    /// The founders as voters [without addresses](Member::has_addr).
     pub fn as_members(&self) -> Vec<Member> {
-        let member =
-            |(name, id): &(String, u64)| Member { node_id: *id, name: name.clone(), addr: String::new(), voter: true };
-        self.members.iter().map(member).collect()
+        let member = |Founder { name, node_id }| Member { node_id, name, addr: String::new(), voter: true };
+        self.founders.iter().cloned().map(member).collect()
     }
 
     /// The names, sorted.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.members.iter().map(|(name, _)| name.as_str())
+        self.founders.iter().map(|founder| founder.name.as_str())
     }
 
     /// Id of the disk that is to be the member `name`.
     pub fn node_id_of(&self, name: &str) -> Option<u64> {
-        self.members.iter().find(|(member, _)| member == name).map(|(_, id)| *id)
+        self.founders.iter().find(|founder| founder.name == name).map(|founder| founder.node_id)
     }
 }
 
 impl fmt::Display for Promise {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "cluster {:032x} of", self.cluster_id)?;
-        for (name, id) in &self.members {
-            write!(f, " {name}={id:016x}")?;
+        for Founder { name, node_id } in &self.founders {
+            write!(f, " {name}={node_id:016x}")?;
         }
         Ok(())
     }

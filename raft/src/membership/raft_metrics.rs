@@ -27,11 +27,11 @@ pub(crate) fn announced_members<C: RaftTypes>(metrics: &RaftMetrics<C>) -> Vec<w
     members
 }
 
-/// Ids of this node and of the members that answered a heartbeat within `recent`.
-pub(crate) fn reachable_ids<C: RaftTypes>(metrics: &RaftMetrics<C>, recent: Duration) -> Vec<u64> {
-    let reachable = metrics.heartbeat.iter().flatten();
-    reachable
-        .filter(|(_, at)| at.as_ref().is_some_and(|at| at.elapsed() <= recent))
+/// Ids of this node and of the members that answered a heartbeat within `max_silence`.
+pub(crate) fn reachable_ids<C: RaftTypes>(metrics: &RaftMetrics<C>, max_silence: Duration) -> Vec<u64> {
+    let heartbeats = metrics.heartbeat.iter().flatten();
+    heartbeats
+        .filter(|(_, at)| at.as_ref().is_some_and(|at| at.elapsed() <= max_silence))
         .map(|(id, _)| *id)
         .chain([metrics.id])
         .collect()

@@ -1,4 +1,5 @@
-//! Detects that this node was removed from its cluster while it had no contact with a leader.
+//! Detects that this node was removed from its cluster while it had no contact with a leader. A node whose
+//! peers form a larger cluster without it also counts as removed.
 
 use crate::membership::other_cluster::detect_other_cluster;
 use crate::membership::removal::{PeerView, detect_removal};
@@ -10,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Interval of the checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl MembershipState {
@@ -28,22 +28,31 @@ impl MembershipState {
     fn check_for_removal(&self, me: &PeerIdentity) {
         let context = &self.context;
         if let Some(reason) = detect_other_cluster(me.cluster_id, &self.listed_peer_views()) {
-            self.set_removed(Some(reason));
-        } else if context.is_leader() {
-            self.set_removed(None);
-        } else if let Some(contact_at) = context.leader_contact().at
+            self.mark_removed(reason);
+            return;
+        }
+        if context.is_leader() {
+            self.mark_member();
+            return;
+        }
+        if let Some(contact_at) = context.leader_contact().at
             && contact_at.elapsed() < context.config.timing.election_max
         {
             // A leader's message from before the removal doesn't show that the disk was added again.
             let is_member = self.removed.lock().as_ref().is_none_or(|removal| removal.detected_at < contact_at);
             if is_member {
-                self.set_removed(None);
+                self.mark_member();
             }
-        } else {
-            let views = self.views(context.peer_addrs());
-            if !views.is_empty() {
-                self.set_removed(detect_removal(&context.config.node_name, me.cluster_id, me.node_id, &views));
-            }
+            return;
+        }
+        let views = self.views(context.peer_addrs());
+        if views.is_empty() {
+            // While no peer answers, the last result stands.
+            return;
+        }
+        match detect_removal(&context.config.node_name, me.cluster_id, me.node_id, &views) {
+            Some(reason) => self.mark_removed(reason),
+            None => self.mark_member(),
         }
     }
 
@@ -52,20 +61,23 @@ impl MembershipState {
         self.removed.lock().as_ref().map(|removal| removal.reason.clone())
     }
 
-    /// Records why this disk is no longer a member, or with `None`, that it is a member. Logs each change.
-    pub(crate) fn set_removed(&self, reason: Option<String>) {
+    /// Records and logs why this disk is no longer a member, unless the reason is unchanged.
+    pub(crate) fn mark_removed(&self, reason: String) {
         let mut removed = self.removed.lock();
-        if removed.as_ref().map(|removal| &removal.reason) == reason.as_ref() {
-            return;
+        if removed.as_ref().is_none_or(|removal| removal.reason != reason) {
+            tracing::error!("{reason}");
+            *removed = Some(Removal { reason, detected_at: Instant::now() });
         }
-        match &reason {
-            Some(reason) => tracing::error!("{reason}"),
-            None => tracing::info!("this disk is a member again"),
-        }
-        *removed = reason.map(|reason| Removal { reason, detected_at: Instant::now() });
     }
 
-    /// Recent statuses of the other nodes in --peers.
+    fn mark_member(&self) {
+        let mut removed = self.removed.lock();
+        if removed.take().is_some() {
+            tracing::info!("this disk is a member again");
+        }
+    }
+
+    /// The views of the other nodes in --peers.
     pub(crate) fn listed_peer_views(&self) -> Vec<PeerView> {
         let config = &self.context.config;
         let others = config.peers.iter().filter(|peer| peer.name != config.node_name);

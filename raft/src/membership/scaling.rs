@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Silence after which a member counts as stopped, in multiples of `election_max`.
-const GONE_AFTER_TIMEOUTS: u32 = 5;
+/// Time after which an unreachable member counts as stopped, in multiples of `election_max`.
+const STOPPED_AFTER_TIMEOUTS: u32 = 5;
 
 impl MembershipState {
     /// True if the settings list this node as a wanted member.
@@ -34,9 +34,10 @@ impl MembershipState {
             unreachable_since.retain(|id, _| unreachable.contains(id));
             for id in unreachable {
                 let unreachable_for = unreachable_since.entry(id).or_insert_with(Instant::now).elapsed();
-                if unreachable_for < timing.election_max * GONE_AFTER_TIMEOUTS {
+                if unreachable_for < timing.election_max * STOPPED_AFTER_TIMEOUTS {
                     continue;
                 }
+                // If the removal fails, the wait starts again.
                 unreachable_since.remove(&id);
                 match self.apply_change_on_leader(&ChangeRequest::Remove(format!("{id:016x}"))).await {
                     Ok(done) => tracing::info!("following --members: {}", done.message),
@@ -46,8 +47,8 @@ impl MembershipState {
         }
     }
 
-    /// Returns the ids of the unwanted members that no node has heard from recently. A list that names none of the
-    /// current members describes another cluster, and is ignored.
+    /// Returns the ids of the unwanted members that no node can reach, if this node leads. A list that names none of
+    /// the current members describes another cluster, and is ignored.
     fn unreachable_unwanted_members(&self) -> Vec<u64> {
         let context = &self.context;
         let Some(metrics) = context.metrics() else { return Vec::new() };
@@ -55,15 +56,19 @@ impl MembershipState {
             return Vec::new();
         }
         let reachable = reachable_ids(&metrics, context.config.timing.election_max);
-        let mut staying = self.wanted_names();
+        let wanted = self.wanted_names();
         let members = current_members(&metrics);
-        if !members.iter().any(|member| staying.contains(&member.name)) {
+        if !members.iter().any(|member| wanted.contains(&member.name)) {
             return Vec::new();
         }
-        // A running member stays, even if only other nodes can reach it.
-        staying.extend(context.answering_peers());
-        staying.extend(context.running_peers.not_answering(Instant::now()));
-        let unwanted = members.into_iter().filter(|member| !staying.contains(&member.name));
-        unwanted.map(|member| member.node_id).filter(|id| !reachable.contains(id)).collect()
+        let mut running = context.answering_peers();
+        // These peers don't answer this node, but are known to run.
+        running.extend(context.running_peers.not_answering(Instant::now()));
+        members
+            .into_iter()
+            .filter(|member| !wanted.contains(&member.name))
+            .filter(|member| !running.contains(&member.name) && !reachable.contains(&member.node_id))
+            .map(|member| member.node_id)
+            .collect()
     }
 }

@@ -1,4 +1,5 @@
-//! Calls of the admin service that another part of the process answers. This crate doesn't read their documents.
+//! Calls of the admin service that another part of the process answers. This crate passes their JSON
+//! responses on without parsing them.
 
 use futures::future::BoxFuture;
 use prefixd_proto::admin::{ListedReplica, ManageEnginesRequest, PoolPolicy};
@@ -15,7 +16,8 @@ pub trait AdminExtension: Send + Sync + 'static {
     /// Returns advice for a node that knows no engine, in lower case and without a full stop.
     fn how_to_connect_engines(&self) -> &'static str;
 
-    /// Answers ReadJournal with a JSON document; `None` if the request isn't known. Blocking.
+    /// Answers ReadJournal with a JSON document: about the inference request `request_id`, or else a summary
+    /// of the journal. Returns `None` if the journal doesn't contain that id. Blocks.
     fn read_journal(&self, request_id: Option<&str>) -> Option<String>;
 
     /// Describes a ManageEngines call for the audit log; `None` if it only reads the state of the engines.
@@ -24,6 +26,6 @@ pub trait AdminExtension: Send + Sync + 'static {
     /// Answers ManageEngines with a JSON document.
     ///
     /// # Errors
-    /// The status of the call.
+    /// Fails with the status to send to the operator if the request is invalid or can't be carried out.
     fn manage_engines(&self, request: ManageEnginesRequest) -> BoxFuture<'_, Result<String, Status>>;
 }

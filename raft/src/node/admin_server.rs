@@ -1,5 +1,7 @@
 //! The admin service, which answers `prefixd ctl` on the node port. Calls that change the cluster, or read entries,
 //! policies or templates, are written to the audit log.
+//!
+//! In the protobuf messages, an empty name and a log index or revision of 0 stand for an absent value.
 
 use crate::membership::admin_changes::ChangeRequest;
 use crate::membership::admin_forwarding::{Origin, response_time_limit};
@@ -26,7 +28,8 @@ const MAX_TENANT_MODELS: usize = 1_000;
 /// Maximum size of a request. A lookup may have many hashes.
 const MAX_REQUEST_BYTES: usize = 16 << 20;
 
-/// The admin service.
+type ChangeResult = Result<Response<wire::ChangeResponse>, Status>;
+
 pub(crate) struct AdminService {
     node: Node,
 }
@@ -48,17 +51,16 @@ impl AdminService {
         })
     }
 
-    /// Carries out and audits a membership change. `forwarded` is the field of that name in the request.
+    /// Carries out and audits a membership change.
     async fn change<T: Debug>(
         &self,
         method: &str,
         request: Request<T>,
         change: ChangeRequest,
-        forwarded: bool,
+        origin: Origin,
     ) -> ChangeResult {
         let line = audit_with_message(method, &request);
         let timeout = grpc_timeout::from_metadata(request.metadata());
-        let origin = if forwarded { Origin::Peer } else { Origin::Operator };
         let result = self.node.inner.membership.change_membership(change, origin, timeout).await;
         line.finish_call(result).map(Response::new)
     }
@@ -102,6 +104,7 @@ impl AdminService {
         let old = revision();
         self.propose(Command::ChangeTemplate(change), deadline).await?;
         let new = revision();
+        // The index ignores a valid template only if it has no room for it.
         if is_set && new.is_none() {
             return Err(Status::resource_exhausted(format!("the cluster already has {MAX_TEMPLATES} templates")));
         }
@@ -207,10 +210,10 @@ impl Admin for AdminService {
         let wire::ListReplicasRequest { tenant, model } = request.into_inner();
         let view = self.node.view();
         let state = view.cache_state(&tenant, &model);
-        let known = tenant_models(view.engines().into_iter().map(|engine| engine.engine.registration.id));
+        let with_engines = tenant_models(view.engines().into_iter().map(|entry| entry.engine.registration.id));
         let mut without_events = self.node.listed_replicas();
         // A request without a tenant asks which tenants and models exist.
-        let reported = if tenant.is_empty() { all_tenant_models(&view, &without_events) } else { Vec::new() };
+        let with_replicas = if tenant.is_empty() { all_tenant_models(&view, &without_events) } else { Vec::new() };
         without_events.retain(|replica| replica.of.as_ref().is_some_and(|of| of.tenant == tenant && of.model == model));
         let replicas = state.replicas.iter().map(|(name, stats)| wire::Replica {
             name: name.to_string(),
@@ -227,8 +230,8 @@ impl Admin for AdminService {
             prefixes: state.total_prefixes,
             time_us: i64::try_from(self.node.now_us()).unwrap_or(i64::MAX),
             registered: state.engines.into_iter().map(engines::registered_replica).collect(),
-            known,
-            reported,
+            known: with_engines,
+            reported: with_replicas,
             without_events,
         }))
     }
@@ -295,28 +298,28 @@ impl Admin for AdminService {
 
     async fn add_member(&self, request: Request<wire::AddMemberRequest>) -> ChangeResult {
         let wire::AddMemberRequest { name, node_addr: addr, forwarded } = request.get_ref().clone();
-        self.change("AddMember", request, ChangeRequest::Add { name, addr }, forwarded).await
+        self.change("AddMember", request, ChangeRequest::Add { name, addr }, origin(forwarded)).await
     }
 
     async fn remove_member(&self, request: Request<wire::RemoveMemberRequest>) -> ChangeResult {
         let wire::RemoveMemberRequest { member, forwarded } = request.get_ref().clone();
-        self.change("RemoveMember", request, ChangeRequest::Remove(member), forwarded).await
+        self.change("RemoveMember", request, ChangeRequest::Remove(member), origin(forwarded)).await
     }
 
     async fn promote_member(&self, request: Request<wire::PromoteMemberRequest>) -> ChangeResult {
         let wire::PromoteMemberRequest { member, forwarded } = request.get_ref().clone();
-        self.change("PromoteMember", request, ChangeRequest::Promote(member), forwarded).await
+        self.change("PromoteMember", request, ChangeRequest::Promote(member), origin(forwarded)).await
     }
 
     async fn update_member(&self, request: Request<wire::UpdateMemberRequest>) -> ChangeResult {
         let wire::UpdateMemberRequest { member, node_addr: addr, forwarded } = request.get_ref().clone();
-        self.change("UpdateMember", request, ChangeRequest::UpdateAddress { member, addr }, forwarded).await
+        self.change("UpdateMember", request, ChangeRequest::UpdateAddress { member, addr }, origin(forwarded)).await
     }
 
     async fn transfer_leader(&self, request: Request<wire::TransferLeaderRequest>) -> ChangeResult {
         let wire::TransferLeaderRequest { to, forwarded } = request.get_ref().clone();
         let to = Some(to).filter(|to| !to.is_empty());
-        self.change("TransferLeader", request, ChangeRequest::TransferLeader(to), forwarded).await
+        self.change("TransferLeader", request, ChangeRequest::TransferLeader(to), origin(forwarded)).await
     }
 
     async fn restore(
@@ -343,7 +346,10 @@ impl Admin for AdminService {
     }
 }
 
-type ChangeResult = Result<Response<wire::ChangeResponse>, Status>;
+/// Decodes the field `forwarded` of a request.
+fn origin(forwarded: bool) -> Origin {
+    if forwarded { Origin::Peer } else { Origin::Operator }
+}
 
 /// Begins the line of a call in the audit log.
 fn audit<T>(method: &str, request: &Request<T>) -> AuditLine {

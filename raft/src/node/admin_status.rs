@@ -67,7 +67,9 @@ impl Node {
         findings.extend(self.published().dropped_reports.lock().findings(now_us));
         findings.extend(block_sizes::finding(&self.inner.context));
         if let Some(reason) = self.inner.membership.removal_reason() {
-            findings.push(Finding::new(Severity::NotReady, codes::NODE_REMOVED, reason, ""));
+            // The reason already tells the operator what to do.
+            let fix = "";
+            findings.push(Finding::new(Severity::NotReady, codes::NODE_REMOVED, reason, fix));
         }
         // Failing calls come last, because the findings above may be their causes.
         let outcomes = self.inner.health.outcomes.lock().clone();
@@ -75,6 +77,7 @@ impl Node {
         findings
     }
 
+    /// Returns the extension, or the status for a call that needs it.
     pub(super) fn admin_extension(&self) -> Result<Arc<dyn AdminExtension>, Status> {
         match self.inner.admin_extension.get() {
             None => Err(Status::unavailable("the node is starting")),
@@ -100,13 +103,13 @@ impl Node {
         }
         let view = self.view();
         counts.total = view.replica_count();
-        for engine in view.engines() {
+        for entry in view.engines() {
             // A registered engine isn't among the replicas until it has reported.
-            if !view.has_replica(&engine.engine.registration.id) {
+            if !view.has_replica(&entry.engine.registration.id) {
                 counts.total += 1;
             }
-            match engine.state.status {
-                EngineStatus::Active if engine.conflict.is_some() => counts.conflicting += 1,
+            match entry.state.status {
+                EngineStatus::Active if entry.conflict.is_some() => counts.conflicting += 1,
                 EngineStatus::Active => {}
                 EngineStatus::Silent => counts.silent += 1,
                 EngineStatus::Leaving => counts.leaving += 1,

@@ -99,7 +99,7 @@ async fn stay_voter(
                 Ok(()) => needs_promotion = false,
                 // A refused node isn't ready, but keeps answering lookups.
                 Err(BootstrapError::Refused(why)) => {
-                    inner.membership.set_removed(Some(why));
+                    inner.membership.mark_removed(why);
                     if !may_rejoin(inner) {
                         return Ok(());
                     }

@@ -101,7 +101,8 @@ impl Checker {
     /// Records that a disk adopted a cluster. If all disks of the last cluster are lost, that is a new one with a new log.
     pub(super) fn adopted(&mut self, cluster_id: u128, promise: Option<&Promise>) {
         if self.cluster_id != Some(cluster_id) {
-            let founders = promise.iter().flat_map(|promise| promise.members()).map(|(_, id)| *id).collect();
+            let founders =
+                promise.iter().flat_map(|promise| promise.founders()).map(|founder| founder.node_id).collect();
             *self = Self { cluster_id: Some(cluster_id), founders, ..Self::default() };
         }
     }

@@ -3,6 +3,7 @@
 
 use crate::entry_codec::FEATURE_MAX;
 use crate::membership::admin_changes;
+use crate::membership::change_refusal::Refusal;
 use crate::membership::change_rules::{Decision, FoundNode, LeaderView, ResolvedChange, decide_change};
 use crate::membership::commit::CommitError;
 use crate::membership::join_leader;
@@ -58,25 +59,26 @@ impl Node {
         let replication = metrics.replication.iter().flatten();
         let matched: BTreeMap<u64, u64> =
             replication.filter_map(|(id, pos)| Some((*id, pos.as_ref()?.index()))).collect();
-        let decision = decide_change(
-            &LeaderView {
-                cluster_id: self.cluster_id,
-                leader: self.id,
-                members: &members,
-                is_changing: is_changing(&metrics),
-                reachable: &reachable,
-                low_on_space: &[],
-                matched: &matched,
-                last_log_index: metrics.last_log_index.unwrap_or(0),
-                max_lag: MAX_LAG,
-                feature_level: FEATURE_MAX,
-            },
-            &order,
-        );
+        let view = LeaderView {
+            cluster_id: self.cluster_id,
+            leader: self.id,
+            members: &members,
+            is_changing: is_changing(&metrics),
+            reachable: &reachable,
+            low_on_space: &[],
+            matched: &matched,
+            last_log_index: metrics.last_log_index.unwrap_or(0),
+            max_lag: MAX_LAG,
+            feature_level: FEATURE_MAX,
+        };
+        let decision = match decide_change(&view, &order) {
+            Ok(decision) => decision,
+            Err(Refusal::UnknownMember { .. }) => return Outcome::UnknownMember,
+            Err(_) => return Outcome::Failed,
+        };
         match decision {
-            Decision::Unchanged(_) => Outcome::Done,
-            Decision::UnknownMember(_) => Outcome::UnknownMember,
-            Decision::Refuse(_) | Decision::Busy => Outcome::Failed,
+            Decision::Unchanged { .. } => Outcome::Done,
+            Decision::Busy => Outcome::Failed,
             Decision::TransferLeader(to) => {
                 self.world.count("leader transfer before removal", self.id, (to, 0));
                 // Another task reports a Raft that has ended.
@@ -134,8 +136,8 @@ impl Node {
         let change = match step {
             JoinStep::AlreadyVoter => return JoinAnswer::Voter,
             JoinStep::WaitCatchUp => return JoinAnswer::Learner,
-            JoinStep::Refuse(reason) => return JoinAnswer::Refused { reason },
-            JoinStep::Busy(reason) => return busy(&reason),
+            JoinStep::Refuse(reason) => return JoinAnswer::Refused { reason: reason.to_string() },
+            JoinStep::Busy(reason) => return busy(&reason.to_string()),
             JoinStep::Commit(change) => change,
         };
         let event = match change {

@@ -28,6 +28,7 @@ pub(super) fn join_existing(seen: &Observations<'_>, cluster_id: u128) -> Action
                  data directory to let it join them"
             ),
         },
+        // No peer lists this disk, but only the leader's list proves that the disk was replaced.
         Some(held) if leaders_members(seen).is_some() => {
             Action::DropPromise { reason: format!("the members of {held} have replaced this disk since") }
         }
@@ -62,8 +63,15 @@ pub(super) fn join_one_of_several(seen: &Observations<'_>) -> Action {
     Action::Stop { reason }
 }
 
-/// Describes the loss if so many voters answer with another disk, or for another cluster, that the rest are no quorum.
-fn lost_quorum(seen: &Observations<'_>, cluster_id: u128, members: &[Member]) -> Option<String> {
+/// The proof that a cluster can never have a quorum again.
+struct LostQuorum<'a> {
+    /// Names of the voters whose disks have left the cluster.
+    gone: Vec<&'a str>,
+    voters: usize,
+}
+
+/// Returns the loss if so many voters answer with another disk, or for another cluster, that the rest are no quorum.
+fn lost_quorum<'a>(seen: &Observations<'_>, cluster_id: u128, members: &'a [Member]) -> Option<LostQuorum<'a>> {
     let mut other_clusters = seen.clusters();
     other_clusters.remove(&cluster_id);
     let voters: Vec<&Member> = members.iter().filter(|member| member.voter).collect();
@@ -76,13 +84,14 @@ fn lost_quorum(seen: &Observations<'_>, cluster_id: u128, members: &[Member]) ->
         }
     }
     let is_lost = !voters.is_empty() && voters.len() - gone.len() < quorum(voters.len());
-    is_lost.then(|| format!("the disks of {} are gone, of {} voters", gone.join(", "), voters.len()))
+    is_lost.then_some(LostQuorum { gone, voters: voters.len() })
 }
 
 /// Asks to join, unless the cluster has lost its quorum or has no leader.
 fn ask_to_join(seen: &Observations<'_>, cluster_id: u128) -> Action {
     let members = leaders_members(seen).or_else(|| any_members(seen)).unwrap_or_default();
-    if let Some(loss) = lost_quorum(seen, cluster_id, members) {
+    if let Some(LostQuorum { gone, voters }) = lost_quorum(seen, cluster_id, members) {
+        let loss = format!("the disks of {} are gone, of {voters} voters", gone.join(", "));
         return Action::Wait {
             reason: format!(
                 "cluster {cluster_id:032x} has permanently lost its quorum: {loss}; run `prefixd ctl recover --yes` on \

@@ -4,7 +4,7 @@
 use crate::config::BootstrapMode;
 use crate::membership::bootstrap_decision::{Action, Answers, Observations};
 use crate::membership::peers::{PeerAnswer, PeerState};
-use crate::membership::promise::Promise;
+use crate::membership::promise::{Founder, Promise};
 
 /// Next action of a node that creates a cluster of its own. Refused if the peer list has other nodes: after a loss of
 /// this disk it would create a second cluster beside theirs.
@@ -17,23 +17,23 @@ pub(super) fn bootstrap_single(seen: &Observations<'_>, fresh_cluster_id: u128) 
                 .into(),
         };
     }
-    let only_this_disk = [(name.clone(), seen.disk.node_id)];
+    let founder = Founder { name: name.clone(), node_id: seen.disk.node_id };
     match &seen.disk.promise {
-        Some(held) if *held.members() == only_this_disk => Action::CreateSingle(held.clone()),
+        Some(held) if held.founders() == [founder.clone()] => Action::CreateSingle(held.clone()),
         Some(held) => Action::Stop {
             reason: format!(
                 "this disk has promised to found {held}; start it with that peer list and --bootstrap=peers, or empty \
                  its data directory"
             ),
         },
-        None => match Promise::new(fresh_cluster_id, only_this_disk.into()) {
+        None => match Promise::new(fresh_cluster_id, vec![(founder.name, founder.node_id)]) {
             Ok(promise) => Action::CreateSingle(promise),
             Err(error) => Action::Stop { reason: error.to_string() },
         },
     }
 }
 
-/// Next action of a node while no answer shows a cluster. Wanted members outside the peer list take no part in the
+/// Next action of a node while no answer shows a cluster. Nodes that only `--members` lists take no part in the
 /// creation, but they must answer, because one of them may have the last disk of a cluster.
 pub(super) fn bootstrap(seen: &Observations<'_>, fresh_cluster_id: u128) -> Action {
     let mut peer_answers = Answers::new();
@@ -89,17 +89,17 @@ fn continue_with_promise(seen: &Observations<'_>, held: &Promise) -> Action {
         return Action::Stop { reason };
     }
     let unanswered = seen.describe_unanswered();
-    if unanswered.is_none()
-        && let Some((name, id)) = held.members().iter().find(|(name, id)| seen.current_id(name) != Some(*id))
-    {
-        return Action::DropPromise {
-            reason: format!("{name} has lost the disk {id:016x} that was to found {held}, and no peer is a member"),
-        };
-    }
-    let without_promise: Vec<&PeerAnswer> =
-        seen.answered().filter(|answer| answer.state != PeerState::Promised(held.clone())).collect();
-    if unanswered.is_none() && without_promise.is_empty() && may_create {
-        return Action::Adopt { cluster_id: held.cluster_id(), initial_members: Some(held.clone()), voter: true };
+    let without_promise = peers_without(seen, held);
+    if unanswered.is_none() {
+        let has_lost_disk = |founder: &&Founder| seen.current_id(&founder.name) != Some(founder.node_id);
+        if let Some(Founder { name, node_id: id }) = held.founders().iter().find(has_lost_disk) {
+            let reason =
+                format!("{name} has lost the disk {id:016x} that was to found {held}, and no peer is a member");
+            return Action::DropPromise { reason };
+        }
+        if may_create && without_promise.is_empty() {
+            return Action::Adopt { cluster_id: held.cluster_id(), initial_members: Some(held.clone()), voter: true };
+        }
     }
     let founders_to_ask = without_promise.iter().filter(|answer| held.node_id_of(&answer.name) == Some(answer.node_id));
     let to: Vec<String> = founders_to_ask.map(|answer| answer.name.clone()).collect();
@@ -121,7 +121,7 @@ fn propose(seen: &Observations<'_>, fresh_cluster_id: u128) -> Action {
     };
     for answer in seen.answered() {
         if let PeerState::Promised(held) = &answer.state {
-            if held.members() != promise.members() {
+            if held.founders() != promise.founders() {
                 let reason = format!(
                     "{} must first drop its promise to found {held}, which can no longer be fulfilled",
                     answer.name
@@ -131,12 +131,16 @@ fn propose(seen: &Observations<'_>, fresh_cluster_id: u128) -> Action {
             promise = held.clone();
         }
     }
-    let lacks_promise = |state: &PeerState| !matches!(state, PeerState::Promised(held) if *held == promise);
-    let to = seen.answered().filter(|answer| lacks_promise(&answer.state)).map(|answer| answer.name.clone()).collect();
+    let to = peers_without(seen, &promise).into_iter().map(|answer| answer.name.clone()).collect();
     Action::Propose { promise, to }
 }
 
-/// The node that proposes a new cluster: the one with the smallest name.
+/// The peers that have answered and don't hold `promise`.
+fn peers_without<'a>(seen: &'a Observations<'_>, promise: &Promise) -> Vec<&'a PeerAnswer> {
+    seen.answered().filter(|answer| !matches!(&answer.state, PeerState::Promised(held) if held == promise)).collect()
+}
+
+/// The node that proposes a new cluster: the first in the sorted peer list.
 fn coordinator<'a>(seen: &Observations<'a>) -> Option<&'a str> {
     seen.identity.peer_names.first().map(String::as_str)
 }

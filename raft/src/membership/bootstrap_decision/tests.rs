@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::member::Member;
+use crate::membership::promise::Founder;
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 const FRESH: u128 = 6;
@@ -89,7 +90,8 @@ fn words(action: &Action) -> (String, &str) {
         Action::Start { .. } => ("start".into(), ""),
         Action::CreateSingle(promise) => (format!("solo {}", promise.cluster_id()), ""),
         Action::Propose { promise, to } => {
-            let members: Vec<_> = promise.members().iter().map(|(name, id)| format!("{name}{id}")).collect();
+            let members: Vec<_> =
+                promise.founders().iter().map(|Founder { name, node_id: id }| format!("{name}{id}")).collect();
             let text = format!("propose {} {} to {}", promise.cluster_id(), members.join(" "), to.join(","));
             (text.trim_end().to_owned(), "")
         }
@@ -151,9 +153,9 @@ fn bootstrap_single() {
     let other = decide(&solo(&[]), &disk("", promise("L")), &none, FRESH);
     assert!(matches!(&other, Action::Stop { reason } if reason.contains("promised to found")), "{other:?}");
     let started = decide(&solo(&[]), &disk("m", Some(list(7, [1, 2, 3]))), &none, FRESH);
-    assert_eq!(started, Action::Start { initial_members: Some(list(7, [1, 2, 3])) });
+    assert_eq!(started, Action::Start { cluster_id: 7, initial_members: Some(list(7, [1, 2, 3])) });
     let stale = decide(&solo(&[]), &disk("m", Some(mine)), &none, FRESH);
-    assert_eq!(stale, Action::Start { initial_members: None });
+    assert_eq!(stale, Action::Start { cluster_id: 7, initial_members: None });
 
     let unlisted = NodeIdentity { bootstrap: BootstrapMode::Peers, ..solo(&[]) };
     assert_eq!(words(&decide(&unlisted, &disk("", None), &none, FRESH)).0, "stop");
@@ -205,7 +207,7 @@ fn check(mode: &str, me: &str, held: &str, theirs: [&str; 2]) {
         Action::Start { .. } => held == "m7",
         Action::CreateSingle(_) => false,
         Action::Propose { promise, .. } => {
-            let ids_hold = promise.members().iter().all(|(name, id)| match answers.get(name) {
+            let ids_hold = promise.founders().iter().all(|Founder { name, node_id: id }| match answers.get(name) {
                 Some(Ok(answer)) => answer.node_id == *id,
                 Some(Err(_)) => disk.promise.is_some(),
                 None => disk.node_id == *id,

@@ -93,7 +93,7 @@ fn makes_one_matching_promise() {
     let (reason, held) = refusal_text(state.answer(&peers, &list(8, &[("a", 1), ("b", 2)])));
     assert!(reason.contains("has promised") && held == Some(good.clone()), "{reason}");
 
-    assert!(state.adopt(&state.state(), 7).unwrap());
+    assert_eq!(state.adopt(&state.state(), 7).unwrap(), Update::Written);
     assert!(refusal_text(state.answer(&peers, &good)).0.contains("member of cluster"));
     let PeerState::Member { cluster_id: 7, members, leader: None } = state.peer_state() else { panic!() };
     assert_eq!(members.len(), 2);
@@ -109,12 +109,12 @@ fn ignores_actions_based_on_an_outdated_state() {
     let (first, second) = (list(7, &[("a", 1), ("b", 2)]), list(8, &[("a", 1), ("b", 3)]));
     let seen = state.state();
     assert_eq!(state.answer(&peers, &first), PromiseAnswer::Promised);
-    assert!(!state.promise(&seen, &second).unwrap());
-    assert!(!state.adopt(&seen, 9).unwrap());
+    assert_eq!(state.promise(&seen, &second).unwrap(), Update::Outdated);
+    assert_eq!(state.adopt(&seen, 9).unwrap(), Update::Outdated);
     let promised = state.state();
-    assert!(state.drop_promise(&promised).unwrap());
-    assert!(!state.adopt(&promised, 7).unwrap());
-    assert!(!state.drop_promise(&promised).unwrap());
+    assert_eq!(state.drop_promise(&promised).unwrap(), Update::Written);
+    assert_eq!(state.adopt(&promised, 7).unwrap(), Update::Outdated);
+    assert_eq!(state.drop_promise(&promised).unwrap(), Update::Outdated);
     assert_eq!(state.answer(&peers, &second), PromiseAnswer::Promised);
     // The promise of a disk without a cluster stays.
     state.finish_bootstrap().unwrap();

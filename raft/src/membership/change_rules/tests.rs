@@ -15,8 +15,22 @@ fn members(text: &str) -> Vec<Member> {
     text.split_whitespace().map(member).collect()
 }
 
+/// A refusal with its text.
+#[derive(Debug, PartialEq)]
+enum Refused {
+    UnknownMember(String),
+    Other(String),
+}
+
+fn outcome(view: &LeaderView<'_>, change: &ResolvedChange) -> Result<Decision, Refused> {
+    decide_change(view, change).map_err(|refusal| match refusal {
+        Refusal::UnknownMember { .. } => Refused::UnknownMember(refusal.to_string()),
+        _ => Refused::Other(refusal.to_string()),
+    })
+}
+
 /// Decision of leader 1. The members in `reachable` answer and have the whole log, except those in `behind`.
-fn decide(text: &str, reachable: &[u64], behind: &[u64], change: &ResolvedChange) -> Decision {
+fn decide(text: &str, reachable: &[u64], behind: &[u64], change: &ResolvedChange) -> Result<Decision, Refused> {
     let members = members(text);
     let matched =
         reachable.iter().map(|id| (*id, if behind.contains(id) { LAST - MAX_LAG - 1 } else { LAST })).collect();
@@ -32,7 +46,7 @@ fn decide(text: &str, reachable: &[u64], behind: &[u64], change: &ResolvedChange
         max_lag: MAX_LAG,
         feature_level: 2,
     };
-    decide_change(&view, change)
+    outcome(&view, change)
 }
 
 fn add(name: &str, answer_name: &str, node_id: u64, state: PeerState, feature_max: u32) -> ResolvedChange {
@@ -85,13 +99,13 @@ fn promotes_members_and_transfers_leadership() {
         ("a1 b2 b9?", &[1, 2, 9], &[], promote("0000000000000009"), "held by the disk 0000000000000002"),
         ("a1 b2 d4?", &[1, 2, 4], &[4], promote("d"), "d is 11 log entries behind, at most 10 are allowed"),
         ("a1 b2 d4?", &[1, 2], &[], promote("d"), "d does not answer"),
-        ("a1 b2 d4?", &[1, 2, 4], &[], promote("b"), "Unchanged(\"b is a voter already\")"),
+        ("a1 b2 d4?", &[1, 2, 4], &[], promote("b"), "Unchanged { message: \"b is a voter already\" }"),
         ("a1 b2", &[1, 2], &[], promote("d"), "UnknownMember("),
         ("a1 b2 c3", &[1, 2, 3], &[], to("c"), "TransferLeader(3)"),
         ("a1 b2 c3", &[1, 2, 3], &[3], to("c"), "c is 11 log entries behind"),
         ("a1 b2 c3", &[1, 2], &[], to("c"), "c does not answer"),
         ("a1 b2 d4?", &[1, 2, 4], &[], to("d"), "run `prefixd ctl member promote d` first"),
-        ("a1 b2", &[1, 2], &[], to("a"), "Unchanged(\"a leads already\")"),
+        ("a1 b2", &[1, 2], &[], to("a"), "Unchanged { message: \"a leads already\" }"),
         ("a1 b2 c3", &[1, 2, 3], &[3], any.clone(), "TransferLeader(2)"),
         ("a1 b2 c3", &[1], &[], any.clone(), "no other voter answers"),
         ("a1 d4?", &[1, 4], &[], any, "the leader is the only voter"),
@@ -118,8 +132,8 @@ fn adds_members() {
         ("a1 b2", add("d", "d", 4, PeerState::Empty, 2), "AddLearner(Member { node_id: 4, name: \"d\""),
         // A former member returns with its disk.
         ("a1 b2", add("d", "d", 4, of(CLUSTER), 3), "AddLearner("),
-        ("a1 b2 d4?", add("d", "d", 4, of(CLUSTER), 2), "Unchanged(\"d is a learner already\")"),
-        ("a1 b2 d4", add("d", "d", 4, of(CLUSTER), 2), "Unchanged(\"d is a voter already\")"),
+        ("a1 b2 d4?", add("d", "d", 4, of(CLUSTER), 2), "Unchanged { message: \"d is a learner already\" }"),
+        ("a1 b2 d4", add("d", "d", 4, of(CLUSTER), 2), "Unchanged { message: \"d is a voter already\" }"),
         ("a1 b2 d4", add("d", "d", 5, PeerState::Empty, 2), "run `prefixd ctl member remove d` first"),
         ("a1 b2", add("d", "b", 2, of(CLUSTER), 2), "was started as b, not as d"),
         ("a1 b2", add("d", "d", 2, of(CLUSTER), 2), "is the member b already, not d"),
@@ -177,7 +191,7 @@ fn updates_addresses() {
             update("b", "b:2", 2, of(CLUSTER)),
             "UpdateAddress(Member { node_id: 2, name: \"b\", addr: \"b:2\", voter: true })",
         ),
-        (update("b", "b:1", 2, of(CLUSTER)), "Unchanged(\"b has the address b:1 already\")"),
+        (update("b", "b:1", 2, of(CLUSTER)), "Unchanged { message: \"b has the address b:1 already\" }"),
         (update("b", "b:2", 5, of(CLUSTER)), "has the disk 0000000000000005, but b is the disk 0000000000000002"),
         (update("b", "b:2", 2, of(8)), "does not belong to this cluster"),
         (update("c", "c:2", 3, of(CLUSTER)), "comes from --peers"),
@@ -185,11 +199,11 @@ fn updates_addresses() {
         (unreachable, "b does not answer at b:2: it can't be reached: no route"),
     ];
     for (change, expected) in rows {
-        let decision = format!("{:?}", decide_change(&view, &change));
+        let decision = format!("{:?}", outcome(&view, &change));
         assert!(decision.contains(expected), "{change:?}: {decision}");
     }
-    let during_a_change = decide_change(&LeaderView { is_changing: true, ..view }, &update("b", "b:2", 2, of(CLUSTER)));
-    assert!(matches!(during_a_change, Decision::Busy), "{during_a_change:?}");
+    let during_a_change = outcome(&LeaderView { is_changing: true, ..view }, &update("b", "b:2", 2, of(CLUSTER)));
+    assert!(matches!(during_a_change, Ok(Decision::Busy)), "{during_a_change:?}");
 }
 
 #[test]
@@ -211,17 +225,17 @@ fn allows_one_change_at_a_time() {
     for change in
         [ResolvedChange::Remove("c".into()), ResolvedChange::Promote("d".into()), add("e", "e", 5, PeerState::Empty, 1)]
     {
-        assert!(matches!(decide_change(&view, &change), Decision::Busy), "{change:?}");
+        assert!(matches!(outcome(&view, &change), Ok(Decision::Busy)), "{change:?}");
     }
     // A voter of an uncommitted change is not confirmed.
-    assert!(matches!(decide_change(&view, &ResolvedChange::Promote("c".into())), Decision::Busy));
+    assert!(matches!(outcome(&view, &ResolvedChange::Promote("c".into())), Ok(Decision::Busy)));
     // Leadership can be transferred meanwhile, and rejections are final.
-    assert_eq!(decide_change(&view, &ResolvedChange::TransferLeader(None)), Decision::TransferLeader(3));
-    assert!(matches!(decide_change(&view, &ResolvedChange::Promote("z".into())), Decision::UnknownMember(_)));
+    assert_eq!(outcome(&view, &ResolvedChange::TransferLeader(None)), Ok(Decision::TransferLeader(3)));
+    assert!(matches!(outcome(&view, &ResolvedChange::Promote("z".into())), Err(Refused::UnknownMember(_))));
     // The removal may not be committed yet, so the member is not reported as unknown.
-    assert!(matches!(decide_change(&view, &ResolvedChange::Remove("z".into())), Decision::Busy));
+    assert!(matches!(outcome(&view, &ResolvedChange::Remove("z".into())), Ok(Decision::Busy)));
     let settled = LeaderView { is_changing: false, ..view };
-    assert!(matches!(decide_change(&settled, &ResolvedChange::Remove("z".into())), Decision::UnknownMember(_)));
+    assert!(matches!(outcome(&settled, &ResolvedChange::Remove("z".into())), Err(Refused::UnknownMember(_))));
 }
 
 /// Tries every request in every cluster of up to five members, each a voter or a learner that does not answer, lags or is up to
@@ -269,31 +283,35 @@ fn check(text: &str, reachable: &[u64], behind: &[u64], about: u64, change: &Res
         !voters.is_empty() && answering * 2 > voters.len()
     };
     let ok = match (&decision, change) {
-        (Decision::Commit(Change::RemoveVoter(id)), ResolvedChange::Remove(_)) => {
+        (Ok(Decision::Commit(Change::RemoveVoter(id))), ResolvedChange::Remove(_)) => {
             *id == about && is_voter(about) && about != 1 && quorum_after(about, 0)
         }
-        (Decision::Commit(Change::RemoveLearner(id)), ResolvedChange::Remove(_)) => *id == about && !is_voter(about),
-        (Decision::TransferLeader(id), ResolvedChange::Remove(_)) => {
+        (Ok(Decision::Commit(Change::RemoveLearner(id))), ResolvedChange::Remove(_)) => {
+            *id == about && !is_voter(about)
+        }
+        (Ok(Decision::TransferLeader(id)), ResolvedChange::Remove(_)) => {
             about == 1 && is_voter(*id) && *id != 1 && able(*id)
         }
-        (Decision::TransferLeader(id), ResolvedChange::TransferLeader(_)) => {
+        (Ok(Decision::TransferLeader(id)), ResolvedChange::TransferLeader(_)) => {
             (*id == about || about == 0) && is_voter(*id) && *id != 1 && able(*id)
         }
-        (Decision::Commit(Change::Promote { add, remove }), ResolvedChange::Promote(_)) => {
+        (Ok(Decision::Commit(Change::Promote { add, remove })), ResolvedChange::Promote(_)) => {
             *add == about && remove.is_empty() && !is_voter(about) && able(about)
         }
-        (Decision::Unchanged(said), ResolvedChange::Promote(_)) => is_voter(about) && !said.is_empty(),
-        (Decision::Unchanged(said), ResolvedChange::TransferLeader(_)) => about == 1 && !said.is_empty(),
-        (Decision::Refuse(why), ResolvedChange::Remove(_)) => {
+        (Ok(Decision::Unchanged { message: said }), ResolvedChange::Promote(_)) => is_voter(about) && !said.is_empty(),
+        (Ok(Decision::Unchanged { message: said }), ResolvedChange::TransferLeader(_)) => {
+            about == 1 && !said.is_empty()
+        }
+        (Err(Refused::Other(why)), ResolvedChange::Remove(_)) => {
             let only = !quorum_after(about, 0);
             let nobody = about == 1 && !all.iter().any(|m| m.voter && m.node_id != 1 && able(m.node_id));
             is_voter(about) && (only || nobody) && !why.is_empty()
         }
-        (Decision::Refuse(why), ResolvedChange::Promote(_)) => !is_voter(about) && !able(about) && !why.is_empty(),
-        (Decision::Refuse(why), ResolvedChange::TransferLeader(Some(_))) => {
+        (Err(Refused::Other(why)), ResolvedChange::Promote(_)) => !is_voter(about) && !able(about) && !why.is_empty(),
+        (Err(Refused::Other(why)), ResolvedChange::TransferLeader(Some(_))) => {
             !(why.is_empty() || is_voter(about) && able(about))
         }
-        (Decision::Refuse(why), ResolvedChange::TransferLeader(None)) => {
+        (Err(Refused::Other(why)), ResolvedChange::TransferLeader(None)) => {
             !all.iter().any(|m| m.voter && m.node_id != 1 && able(m.node_id)) && !why.is_empty()
         }
         _ => false,

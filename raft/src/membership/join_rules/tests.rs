@@ -20,6 +20,14 @@ fn joiner(text: &str) -> JoinRequest {
     JoinRequest { node_id, name, addr: "host:9091".into(), cluster_id: CLUSTER, promotion: false, is_additional: false }
 }
 
+fn describe(step: &JoinStep) -> String {
+    match step {
+        Refuse(reason) => reason.to_string(),
+        Busy(reason) => reason.to_string(),
+        _ => format!("{step:?}"),
+    }
+}
+
 struct Case {
     members: &'static str,
     joiner: &'static str,
@@ -88,7 +96,7 @@ fn rejects_or_postpones_joins() {
     ];
     for (members, joiner, reachable, part) in cases {
         let step = run(&Case { members, joiner, reachable, matched: None, expected: AlreadyVoter });
-        let (Refuse(reason) | Busy(reason)) = &step else { panic!("{joiner} into {members}: {step:?}") };
+        let reason = describe(&step);
         assert!(reason.contains(part), "{joiner} into {members}: {reason}");
         let may_pass = ["is still active", "no member has the name e"].contains(&part);
         assert_eq!(matches!(step, Busy(_)), may_pass, "{joiner} into {members}: {step:?}");
@@ -112,9 +120,8 @@ fn allows_one_change_and_one_cluster() {
     assert!(matches!(next_join_step(&view, &joiner("c9")), Busy(_)));
     assert!(matches!(next_join_step(&view, &joiner("a9")), Refuse(_)));
     let stranger = JoinRequest { cluster_id: 8, ..joiner("c9") };
-    assert!(
-        matches!(next_join_step(&view, &stranger), Refuse(reason) if reason.contains("not 00000000000000000000000000000008"))
-    );
+    let step = next_join_step(&view, &stranger);
+    assert!(matches!(step, Refuse(_)) && describe(&step).contains("not 00000000000000000000000000000008"));
 }
 
 #[test]
@@ -159,7 +166,7 @@ fn removed_members_do_not_rejoin_by_themselves() {
             max_lag: 0,
         };
         let request = JoinRequest { promotion, ..joiner(who) };
-        let step = format!("{:?}", next_join_step(&view, &request));
+        let step = describe(&next_join_step(&view, &request));
         assert!(step.contains(expected), "{who} into {text}, promotion {promotion}: {step}");
         // A node that isn't in its own peer list needs no place in the leader's, but stays out once removed.
         let step = next_join_step(&view, &JoinRequest { is_additional: true, ..request });

@@ -16,42 +16,36 @@ impl MembershipState {
     }
 
     /// Proposes a higher feature level if every member supports it. Must be called periodically on the leader.
-    /// `logged_blocker` keeps the last warning between the calls, so that each warning is logged once.
+    ///
+    /// `Ok` doesn't mean that the level has risen: if this node can't propose now, or the proposal fails, the next
+    /// call tries again.
     pub(crate) async fn raise_feature_level<T>(
         &self,
-        logged_blocker: &mut Option<UpgradeBlocked>,
         propose: impl AsyncFnOnce(Command) -> T,
-    ) {
+    ) -> Result<(), UpgradeBlocked> {
         let meta = self.context.state.published.summary().meta;
         let own_max = self.context.config.feature_max;
         if own_max <= meta.feature_level {
-            return;
+            return Ok(());
         }
         // No node may join between the answers of the members and the commit.
-        let Ok(_one_at_a_time) = self.change_lock.try_lock() else { return };
-        let Some(metrics) = self.context.metrics() else { return };
+        let Ok(_one_at_a_time) = self.change_lock.try_lock() else { return Ok(()) };
+        let Some(metrics) = self.context.metrics() else { return Ok(()) };
         if metrics.state != ServerState::Leader || is_newly_elected(&metrics) {
-            return;
+            return Ok(());
         }
         let mut others = Vec::new();
         for answer in self.ask_members(&metrics).await {
             let feature_max = answer.status.map(|status| status.feature_max);
             others.push(MemberSupport { name: answer.member.name, feature_max });
         }
-        match level_to_propose(meta.feature_level, own_max, &others) {
-            Ok(None) => {}
-            Ok(Some(level)) => {
-                if self.level_proposed.fetch_max(level, Ordering::Relaxed) < level {
-                    tracing::info!(level, from = meta.feature_level, "raising the feature level");
-                }
-                propose(Command::ClusterMeta(ClusterMeta { feature_level: level, ..meta })).await;
+        if let Some(level) = level_to_propose(meta.feature_level, own_max, &others)? {
+            if self.level_proposed.fetch_max(level, Ordering::Relaxed) < level {
+                tracing::info!(level, from = meta.feature_level, "raising the feature level");
             }
-            Err(blocked) if logged_blocker.as_ref() != Some(&blocked) => {
-                tracing::warn!("{blocked}");
-                *logged_blocker = Some(blocked);
-            }
-            Err(_) => {}
+            propose(Command::ClusterMeta(ClusterMeta { feature_level: level, ..meta })).await;
         }
+        Ok(())
     }
 }
 

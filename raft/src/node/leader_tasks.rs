@@ -109,7 +109,12 @@ impl<'a> LeaderTasks<'a> {
         membership.finish_change().await;
         membership.remove_stale_learners().await;
         let propose = async |command| write.propose_in_background(command).await;
-        membership.raise_feature_level(&mut self.upgrade_blocker, propose).await;
+        if let Err(blocked) = membership.raise_feature_level(propose).await
+            && self.upgrade_blocker.as_ref() != Some(&blocked)
+        {
+            tracing::warn!("{blocked}");
+            self.upgrade_blocker = Some(blocked);
+        }
         membership.record_missing_addresses().await;
     }
 

@@ -111,7 +111,7 @@ async fn waits_for_the_oldest_member_and_never_lowers_the_level() {
     while held.is_none() {
         let write = &nodes[0].inner.write;
         let propose = async |command| write.propose_in_background(command).await;
-        nodes[0].inner.membership.raise_feature_level(&mut held, propose).await;
+        held = nodes[0].inner.membership.raise_feature_level(propose).await.err();
         assert!(began.elapsed() < PATIENCE);
     }
     assert!(held.unwrap().to_string().ends_with("n2 (reads up to 1)"));

@@ -47,7 +47,7 @@ pub(crate) struct Tables {
     /// Status after the last log entry.
     pub(crate) status: ArcSwap<IndexStatus>,
     /// Incremented whenever a name other than a replica's is added or removed. Readers don't cache replicas.
-    names_version: Counter,
+    names_version: AtomicU64,
     /// Unique id of these tables in the process, for caches.
     pub(crate) id: u64,
 }
@@ -70,7 +70,7 @@ impl Tables {
             templates: ArcSwap::default(),
             settings: ArcSwap::default(),
             status: ArcSwap::default(),
-            names_version: Counter::default(),
+            names_version: AtomicU64::new(0),
             id: NEXT_TABLES_ID.fetch_add(1, Ordering::Relaxed),
         }
     }
@@ -78,13 +78,14 @@ impl Tables {
     /// Records that a name was added or removed. Only for the writer.
     pub(crate) fn name_changed(&self, kind: NameKind) {
         if kind != NameKind::Replica {
-            self.names_version.add(1);
+            // A reader that sees the new version must also see the changed name.
+            self.names_version.fetch_add(1, Ordering::Release);
         }
     }
 
     /// Version of the names. As long as it stays the same, cached results of resolving names are valid.
     pub(crate) fn names_version(&self) -> u64 {
-        self.names_version.get()
+        self.names_version.load(Ordering::Acquire)
     }
 
     pub(crate) fn scope<'g>(

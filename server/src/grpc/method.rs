@@ -24,7 +24,9 @@ pub(super) enum Method {
     Report,
     Heartbeat,
     FindAncestors,
+    #[strum(disabled)]
     Health,
+    #[strum(disabled)]
     Reflection,
     Unknown,
 }
@@ -73,5 +75,16 @@ impl Method {
             Self::ReportCacheState => CallKind::Stream,
             _ => CallKind::Other,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_another_service_is_no_method() {
+        assert_eq!(Method::of("/inferencecache.v1alpha1.InferenceCache/Health"), Method::Unknown);
+        assert_eq!(Method::of("/grpc.health.v1.Health/Check"), Method::Health);
     }
 }

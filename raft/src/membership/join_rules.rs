@@ -4,6 +4,7 @@
 //! it has no contact with it, so a node that is started with a wrong name can't replace a running member.
 
 use crate::member::{MISSING_NODE_ID, Member, quorum};
+use crate::membership::change_rules::MAX_MEMBERS;
 use crate::membership::peers::JoinRequest;
 use crate::membership::promise::{MAX_NAME_BYTES, is_valid_name};
 
@@ -80,6 +81,8 @@ pub enum JoinDelay {
     OldDiskActive { name: String, node_id: u64 },
     #[error("the leader has no contact with a quorum of the voters")]
     NoQuorum,
+    #[error("the cluster already has {MAX_MEMBERS} members, which is the limit; remove a member first")]
+    TooManyMembers,
     #[error(
         "no member has the name {name}, and the leader's --peers ({}) lacks it; run `prefixd ctl member add {name} \
          {addr}`, or start the members with it in --peers",
@@ -161,6 +164,9 @@ fn step_for_new_name(view: &JoinView<'_>, joiner: &JoinRequest) -> JoinStep {
     }
     if !joiner.is_additional && !view.peer_names.contains(&name) {
         return JoinStep::Busy(JoinDelay::UnknownName { name, addr, peer_names: view.peer_names.to_vec() });
+    }
+    if view.members.len() >= MAX_MEMBERS {
+        return JoinStep::Busy(JoinDelay::TooManyMembers);
     }
     JoinStep::Commit(JoinChange::AddLearner { replace: Vec::new() })
 }

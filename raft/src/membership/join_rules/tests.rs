@@ -173,3 +173,13 @@ fn removed_members_do_not_rejoin_by_themselves() {
         assert_eq!(matches!(step, Refuse(_)), expected.starts_with("removed"), "{who} into {text}: {step:?}");
     }
 }
+
+#[test]
+fn a_full_cluster_admits_only_the_new_disks_of_its_members() {
+    let members = "a1 b2 c3 e4 f5 g6 h7 i8 j9 k10 l11 m12 n13 o14 p15";
+    let cases = [("d16", Busy(JoinDelay::TooManyMembers)), ("c16", Commit(AddLearner { replace: Vec::new() }))];
+    for (joiner, expected) in cases {
+        let case = Case { members, joiner, reachable: &[1, 2], matched: None, expected };
+        assert_eq!(run(&case), case.expected);
+    }
+}

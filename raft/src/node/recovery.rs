@@ -34,7 +34,7 @@ pub enum NodeRecoveryError {
     LostVoters(#[from] LostVotersError),
     /// The data directory can't be read or rewritten.
     #[error(transparent)]
-    Disk(#[from] Box<RecoverError>),
+    Disk(#[from] RecoverError),
     /// The task that accesses the disk panicked or was cancelled.
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
@@ -84,12 +84,12 @@ impl Node {
         let config = &self.inner.context.config;
         self.inner.context.state.retire().await;
         let data_dir = config.data_dir.clone();
-        let disk = tokio::task::spawn_blocking(move || SurvivingDisk::open(&data_dir).map_err(Box::new)).await??;
+        let disk = tokio::task::spawn_blocking(move || SurvivingDisk::open(&data_dir)).await??;
         let tls = config.tls.as_ref().map(|tls| Arc::clone(&tls.client));
         let liveness = disk.ask_members(&config.peers, lost, tls).await?;
         require_lost_quorum(disk.assess(&liveness))?;
         let cluster_id = rand::random_range(1..=u128::MAX);
-        Ok(tokio::task::spawn_blocking(move || disk.recover(cluster_id).map_err(Box::new)).await??)
+        Ok(tokio::task::spawn_blocking(move || disk.recover(cluster_id)).await??)
     }
 }
 

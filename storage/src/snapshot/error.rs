@@ -41,7 +41,7 @@ pub enum SnapshotError {
         /// File or directory with the damage.
         path: PathBuf,
         /// Damage that was found.
-        source: Damage,
+        source: Box<Damage>,
     },
     /// The store accepts no new snapshots.
     #[error("{}: the store is closed", path.display())]
@@ -96,7 +96,7 @@ impl SnapshotError {
     }
 
     pub(super) fn damaged(path: &Path, source: Damage) -> SnapshotError {
-        SnapshotError::Damaged { path: path.to_owned(), source }
+        SnapshotError::Damaged { path: path.to_owned(), source: Box::new(source) }
     }
 }
 

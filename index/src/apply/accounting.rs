@@ -27,8 +27,7 @@ impl Index {
         let shared = Arc::clone(&replica.shared);
         shared.entries.set(replica.entries);
 
-        let are_dead = replica.clear_number.is_some();
-        if are_dead {
+        if replica.is_cleared() {
             self.totals.dead_entries = self.totals.dead_entries + added - removed;
         } else {
             replica.digest = replica.digest.wrapping_add(edit.digest);
@@ -96,8 +95,8 @@ impl Index {
 
     fn count_prefixes(&mut self, domain: &Domain, prefixes_added: u64, prefixes_removed: u64) {
         self.totals.prefixes = self.totals.prefixes + prefixes_added - prefixes_removed;
-        let model = self.domains[domain.number].model.as_ref().map(|model| &model.prefixes);
-        for count in [&domain.prefixes, &domain.tenant.prefixes].into_iter().chain(model) {
+        let model_prefixes = self.domains[domain.number].model.as_ref().map(|model| &model.prefixes);
+        for count in [&domain.prefixes, &domain.tenant.prefixes].into_iter().chain(model_prefixes) {
             count.add(prefixes_added);
             count.sub(prefixes_removed);
         }

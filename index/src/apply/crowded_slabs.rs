@@ -16,13 +16,13 @@ impl Index {
         let Some(spans) = edit.grown_span_count.filter(|spans| *spans > MANY_SPANS) else { return };
         let replicas = self.domains[domain].slots.len() as u32;
         if spans > replicas.saturating_mul(SPANS_PER_REPLICA) {
-            self.crowded.push(edit.slab);
+            self.crowded_slabs.push(edit.slab);
         }
     }
 
     /// Splits the marked slabs. Invalidates all slab positions that the caller holds.
     pub(crate) fn split_crowded_slabs(&mut self) {
-        while let Some(slab) = self.crowded.pop() {
+        while let Some(slab) = self.crowded_slabs.pop() {
             if let Some(new) = self.store.split(slab) {
                 self.add_to_orders(new);
             }
@@ -41,7 +41,7 @@ impl Index {
             }
         }
         if let Some(oldest_us) = self.store.oldest_us(slab) {
-            self.push_prefix(&tenant, slab, oldest_us);
+            self.add_to_prefix_order(&tenant, slab, oldest_us);
         }
     }
 }

@@ -50,8 +50,8 @@ impl Index {
         self.split_crowded_slabs();
     }
 
-    /// Applies the update of a report. `block_tokens` is the engine's block size.
-    pub(super) fn store_blocks(
+    /// Writes the blocks and stats of a report, then enforces the limits. `block_tokens` is the engine's block size.
+    pub(super) fn apply_engine_update(
         &mut self,
         guard: &CatalogGuard<'_>,
         report: &EngineDelta,
@@ -103,7 +103,7 @@ impl Index {
         let seen_us = period::chain_seen_us(report.period_us, self.time_us);
         let attributes = EntryAttributes { seen_us, tier: effective_tier(group), accesses: 0 };
         let mut write = GroupWrite { owner, attributes, report_id: report.sequence as u32, block_tokens };
-        let mut added = self.write_chain(&write, &chain, None);
+        let mut added = self.write_consecutive(&write, &chain, None);
         write.attributes.seen_us = period::later_blocks_seen_us(report.period_us, self.time_us);
         added += self.write_later_blocks(&write, &later);
         self.remove_owner_if_empty(guard, write.owner, &later, applied);
@@ -113,6 +113,7 @@ impl Index {
     /// Writes blocks that continue a prompt, each after its probable parent. Returns the number of new entries.
     fn write_later_blocks(&mut self, write: &GroupWrite, blocks: &[Block<'_>]) -> u64 {
         let EntryOwner { replica, partition } = &write.owner;
+        // Within a run, each block has the token count of a child of the preceding block.
         let runs = || blocks.chunk_by(|(_, before), (_, tokens)| tokens - before == write.block_tokens);
         for (hash, _) in runs().map(|run| run[0]) {
             self.store.prefetch(replica.domain.id, hash);
@@ -125,7 +126,7 @@ impl Index {
             if run.len() == 1 && tail.is_none() && self.find_key(&write.owner, hash).is_none() {
                 unrelated.push((hash, tokens));
             } else {
-                added += self.write_chain(write, run, tail);
+                added += self.write_consecutive(write, run, tail);
             }
         }
         added + self.write_unrelated_blocks(write, unrelated)
@@ -137,10 +138,10 @@ impl Index {
         unrelated.reverse();
         unrelated.sort_by_key(|(hash, _)| *hash);
         unrelated.dedup_by_key(|(hash, _)| *hash);
-        // A key that exists by now was written by a later run of the report.
+        // A hash that exists by now was written by a later run of the report.
         unrelated.retain(|(hash, _)| self.find_key(&write.owner, hash).is_none());
         if unrelated.len() < MIN_PACKED_BLOCKS {
-            return unrelated.chunks(1).map(|block| self.write_chain(write, block, None)).sum();
+            return unrelated.chunks(1).map(|block| self.write_consecutive(write, block, None)).sum();
         }
         // A span requires rising token counts, or equal counts with falling hashes.
         unrelated.sort_unstable_by_key(|(hash, tokens)| (*tokens, Reverse(*hash)));
@@ -149,7 +150,7 @@ impl Index {
     }
 
     /// Writes consecutive blocks, and remembers where they end. Returns the number of new entries.
-    fn write_chain(&mut self, write: &GroupWrite, blocks: &[Block<'_>], tail: Option<ChainTail>) -> u64 {
+    fn write_consecutive(&mut self, write: &GroupWrite, blocks: &[Block<'_>], tail: Option<ChainTail>) -> u64 {
         if blocks.is_empty() {
             return 0;
         }

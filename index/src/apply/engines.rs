@@ -22,7 +22,7 @@ const MAX_LEAVING_US: u64 = 180_000_000;
 const BEFORE_FIRST_REPORT: u64 = 0;
 
 impl Index {
-    /// Registers an engine, or replaces its registration. A repeated registration changes nothing.
+    /// Registers an engine, or replaces its registration. A retry has the same random `number`, and changes nothing.
     pub(crate) fn register_engine(&mut self, log_index: u64, new: &Registration, applied: &mut Applied) {
         let old = self.engine(&new.id);
         if old.as_ref().is_some_and(|old| old.engine.registration.number == new.number) {
@@ -97,7 +97,7 @@ impl Index {
         for removed in &report.removed {
             self.remove_blocks(guard, &report.update, removed);
         }
-        self.store_blocks(guard, report, shared.engine.registration.info.block_tokens, applied);
+        self.apply_engine_update(guard, report, shared.engine.registration.info.block_tokens, applied);
         let status = if report.is_leaving { EngineStatus::Leaving } else { EngineStatus::Active };
         let state = EngineState { sequence: report.sequence, last_report_us: self.time_us, status };
         self.set_engine_state(&shared, state);
@@ -110,6 +110,7 @@ impl Index {
         let state = **shared.state.load();
         let is_unchanged = shared.engine.epoch == silent.epoch && state.sequence == silent.sequence;
         if is_unchanged && state.status == EngineStatus::Active {
+            // Expiry counts from the start of the silence, which lies between the last applied report and now.
             let last_report_us = silent.since_us.min(self.time_us).max(state.last_report_us);
             self.set_engine_state(&shared, EngineState { status: EngineStatus::Silent, last_report_us, ..state });
             let tables = Arc::clone(&self.tables);
@@ -120,22 +121,23 @@ impl Index {
     /// Removes up to `limit` engines that have been inactive for too long. Returns how many.
     pub(crate) fn expire_engines(&mut self, guard: &CatalogGuard<'_>, limit: u64) -> u64 {
         let engines = self.tables.engines.load_full();
-        let is_expired = |engine: &&Arc<SharedEngine>| {
-            let ttl_us = self.ttl_us(&engine.id().tenant);
-            let state = engine.state.load();
-            let inactive_us = self.time_us.saturating_sub(state.last_report_us);
-            match state.status {
-                EngineStatus::Active => false,
-                EngineStatus::Silent => inactive_us >= ttl_us,
-                EngineStatus::Leaving => inactive_us >= ttl_us.min(MAX_LEAVING_US),
-            }
-        };
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-        let expired: Vec<_> = engines.iter().filter(is_expired).take(limit).collect();
+        let expired: Vec<_> = engines.iter().filter(|engine| self.is_engine_expired(engine)).take(limit).collect();
         if !expired.is_empty() {
             self.remove_engines(guard, &expired);
         }
         expired.len() as u64
+    }
+
+    fn is_engine_expired(&self, engine: &SharedEngine) -> bool {
+        let ttl_us = self.ttl_us(&engine.id().tenant);
+        let state = engine.state.load();
+        let inactive_us = self.time_us.saturating_sub(state.last_report_us);
+        match state.status {
+            EngineStatus::Active => false,
+            EngineStatus::Silent => inactive_us >= ttl_us,
+            EngineStatus::Leaving => inactive_us >= ttl_us.min(MAX_LEAVING_US),
+        }
     }
 
     /// Removes registrations, and clears their replicas.
@@ -234,7 +236,8 @@ impl Index {
     }
 }
 
-/// Returns the engine that results when `new` replaces the registration of `old`.
+/// Returns the engine that results when `new` replaces the registration of `old`. If `old` is still active at
+/// another address, it is recorded as *displaced*.
 fn renewed_engine(old: &SharedEngine, new: &Registration, log_index: u64, now_us: u64) -> RegisteredEngine {
     // The previous producer may have registered a new cache, and stopped before its first report.
     let is_new_cache = new.is_new_cache || awaits_clear(old);
@@ -242,6 +245,7 @@ fn renewed_engine(old: &SharedEngine, new: &Registration, log_index: u64, now_us
     let displaces_old = old.state.load().status == EngineStatus::Active && *old_address != new.info.address;
     RegisteredEngine {
         registration: Registration { is_new_cache, ..new.clone() },
+        // The epoch must rise even if the old epoch is ahead of this log.
         epoch: log_index.max(old.engine.epoch + 1),
         registered_us: old.engine.registered_us,
         displaced: displaces_old.then(|| DisplacedEngine { address: old_address.clone(), at_us: now_us }),

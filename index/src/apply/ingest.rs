@@ -3,6 +3,9 @@
 //!
 //! The *owner* of an entry is its replica and partition. Single entries are collected in a *run* before they are
 //! written, see [`PendingRun`].
+//!
+//! Removals are postponed too: evictions at the cap are [*deferred*](super::evict::deferred), reported evictions are
+//! [*pending*](super::evict::reported), and the entries of a cleared replica are *dead* until they are purged.
 
 use crate::applied::Applied;
 use crate::apply::Index;
@@ -35,7 +38,7 @@ pub(crate) struct PendingRun<'u> {
     /// Owner of the entries. It is kept after a write, to save the lookup for the next entries of the same update.
     owner: Option<EntryOwner>,
     tier: i32,
-    /// Difference between the token counts of neighbours; 0 for a single entry.
+    /// Difference between the token counts of neighbours. As in [`ChainTail::step`], it is 0 while unknown.
     step: i32,
     blocks: Vec<Block<'u>>,
 }
@@ -123,7 +126,7 @@ impl Index {
     }
 
     /// Prefetches the table bucket for an eviction event, if it has the same tenant and model as the last report.
-    pub(crate) fn prefetch(&self, delta: &Delta) {
+    pub(crate) fn prefetch_evicted_hash(&self, delta: &Delta) {
         if let Delta::Event(Event { kind: EventKind::PrefixEvicted { hash, .. }, tenant, model, .. }) = delta
             && let Some(last) = &self.last_replica
             && *last.domain.model == **model
@@ -160,9 +163,8 @@ impl Index {
             for group in &update.entries {
                 added += self.apply_group(guard, source, group, run, applied);
             }
-            if update.stats.is_none() && self.is_free_of_limits(&update.tenant, run.blocks.len()) {
-                // No limit can remove anything, not even after the run is written. So the next update may extend the
-                // run.
+            if update.stats.is_none() && self.needs_no_removal(&update.tenant, run.blocks.len()) {
+                // Leave the run unwritten, so that the next update can extend it.
                 return;
             }
             added += self.write_run(guard, run, applied);
@@ -214,8 +216,8 @@ impl Index {
             added += self.write_run(guard, run, applied);
             let mut blocks: Vec<Block<'_>> = Vec::with_capacity(chain.len());
             blocks.extend(chain.blocks());
-            let Some(&(first, _)) = blocks.first() else { return added };
-            let Some(owner) = self.prepare_owner(guard, source, adapter, first, run, applied) else {
+            let Some(&(first_hash, _)) = blocks.first() else { return added };
+            let Some(owner) = self.prepare_owner(guard, source, adapter, first_hash, run, applied) else {
                 return added;
             };
             let attributes = EntryAttributes { seen_us: source.seen_us, tier, accesses: 0 };
@@ -234,19 +236,19 @@ impl Index {
         added
     }
 
-    /// Finds or creates the replica and partition of entries that start with the hash `first`. Makes the deferred
+    /// Finds or creates the replica and partition of entries that start with `first_hash`. Runs the deferred
     /// evictions if they might include that entry.
     fn prepare_owner(
         &mut self,
         guard: &CatalogGuard<'_>,
         source: TimedUpdate<'_>,
         adapter: &str,
-        first: &[u8],
+        first_hash: &[u8],
         run: &mut PendingRun<'_>,
         applied: &mut Applied,
     ) -> Option<EntryOwner> {
         let owner = self.ensure_owner(guard, source.update, adapter, run.owner.take())?;
-        if !self.has_deferred() || !self.has_older(&owner, first, source.seen_us) {
+        if !self.has_deferred_evictions() || !self.has_older_entry(&owner, first_hash, source.seen_us) {
             return Some(owner);
         }
         self.evict_deferred(guard, applied);
@@ -257,25 +259,27 @@ impl Index {
     /// True if the update's replica exists, or its tenant may have another replica. The deferred evictions may remove
     /// replicas, so they run before an update is refused.
     pub(super) fn admits_replica(&mut self, guard: &CatalogGuard<'_>, update: &Update, applied: &mut Applied) -> bool {
-        let limit = self.meta.tenant_limits.max_replicas;
-        let is_unlimited = limit == 0;
-        if is_unlimited {
-            return true;
-        }
-        let is_full = |index: &Self| {
-            let tenant = guard.tables.tenant(&update.tenant, &guard.names);
-            tenant.is_some_and(|tenant| index.tenants[tenant.number].replicas >= limit)
-        };
-        if !is_full(self) {
+        if !self.is_at_replica_limit(guard, &update.tenant) {
             return true;
         }
         self.evict_deferred(guard, applied);
-        !is_full(self) || self.find_replica(guard, &update.tenant, &update.model, &update.replica).is_some()
+        !self.is_at_replica_limit(guard, &update.tenant)
+            || self.find_replica(guard, &update.tenant, &update.model, &update.replica).is_some()
     }
 
-    /// True if an update of the tenant can't cause a removal, nor would `more` additional entries.
-    fn is_free_of_limits(&self, tenant: &str, more: usize) -> bool {
-        let fits = self.meta.max_entries == 0 || self.capped_entries() + more as u64 <= self.meta.max_entries;
+    fn is_at_replica_limit(&self, guard: &CatalogGuard<'_>, tenant: &str) -> bool {
+        let limit = self.meta.tenant_limits.max_replicas;
+        let is_unlimited = limit == 0;
+        if is_unlimited {
+            return false;
+        }
+        guard.tables.tenant(tenant, &guard.names).is_some_and(|tenant| self.tenants[tenant.number].replicas >= limit)
+    }
+
+    /// True if nothing has to be evicted or purged, even after the tenant adds `new_entries` entries.
+    fn needs_no_removal(&self, tenant: &str, new_entries: usize) -> bool {
+        let has_cap = self.meta.max_entries > 0;
+        let fits = !has_cap || self.capped_entries() + new_entries as u64 <= self.meta.max_entries;
         fits && !self.has_cleared_replicas() && !self.policies.quotas.contains_key(tenant)
     }
 
@@ -330,6 +334,7 @@ impl Index {
     ) -> u64 {
         let added = self.write_at_cap(guard, owner, blocks, attributes, parent, applied);
         if added > 0 {
+            // An update has no sequence number, so the low bits of its time identify it.
             let report_id = attributes.seen_us as u32;
             self.replicas[owner.replica.number].keep_chain_open(report_id);
         }
@@ -354,7 +359,7 @@ impl Index {
     }
 
     /// True if the replica has this block with a last-seen time before `seen_us`.
-    pub(super) fn has_older(&self, owner: &EntryOwner, hash: &[u8], seen_us: u64) -> bool {
+    pub(super) fn has_older_entry(&self, owner: &EntryOwner, hash: &[u8], seen_us: u64) -> bool {
         let Some(SlabPosition { slab, position }) = self.find_key(owner, hash) else { return false };
         self.store.has_older(slab, owner.replica.slot, PositionRange::single(position), seen_us)
     }

@@ -101,8 +101,8 @@ impl ListingPage {
 }
 
 impl Index {
-    /// Reads the next page of a listing. The work is that of `max_entries` entries, whatever the filter matches. A page
-    /// can exceed the limit by the entries of one replica in one slab, which are at most 255.
+    /// Reads the next page of a listing. Skipped entries also use up the page's budget of `max_entries`. A page can
+    /// exceed the budget by the entries of one replica in one slab, which are at most 255.
     pub fn list(&self, mut listing: Listing, max_entries: usize) -> ListingPage {
         let log_index = self.applied_index;
         let mut spans = Vec::new();
@@ -123,8 +123,8 @@ impl Index {
                 }
                 last_slot = Some(span.slot);
                 let listed = self.listed_span(slab, partition, span, &listing.filter);
-                let entries = if listed.is_some() { span.len() as usize } else { 1 };
-                steps_left = steps_left.saturating_sub(entries * STEPS_PER_ENTRY);
+                let steps = if listed.is_some() { span.len() as usize * STEPS_PER_ENTRY } else { STEPS_PER_ENTRY };
+                steps_left = steps_left.saturating_sub(steps);
                 spans.extend(listed);
             }
         }
@@ -141,7 +141,7 @@ impl Index {
         is_listed.then_some(partition)
     }
 
-    /// Copies a span, if the filter matches its replica and its entries aren't dead.
+    /// Copies a span, if its replica matches the filter and isn't cleared.
     fn listed_span(
         &self,
         slab: u32,
@@ -150,7 +150,7 @@ impl Index {
         filter: &EntryFilter,
     ) -> Option<ListedSpan> {
         let replica = self.replica_in_slot(&partition.domain, span.slot)?;
-        if replica.clear_number.is_some() || !is_selected(&filter.replica, &replica.shared.name) {
+        if replica.is_cleared() || !is_selected(&filter.replica, &replica.shared.name) {
             return None;
         }
         let hashes = self.store.hashes_in(slab, &[span.range()])?;

@@ -21,7 +21,7 @@ pub struct SnapshotLoader {
     header: Option<SnapshotHeader>,
     /// Collected from several records, and applied at the end.
     policies: PolicySet,
-    /// Cleared replicas that still have entries, by the number of their ALL_CLEARED event.
+    /// Cleared replicas that still have entries, by *clear number*, which is the order of their clearing.
     cleared: BTreeMap<u64, Arc<Replica>>,
 }
 
@@ -78,7 +78,7 @@ impl SnapshotLoader {
         if totals != header.totals {
             return Err(LoadError::Totals { found: Box::new(totals), expected: Box::new(header.totals) });
         }
-        self.index.publish_status(log_index);
+        self.index.finish_log_entry(log_index);
         Ok(self.index)
     }
 
@@ -112,17 +112,17 @@ impl SnapshotLoader {
         let guard = CatalogGuard::new(&tables);
         // Consecutive chains usually have the same replica and partition, which are then looked up once.
         let mut last_owner = None;
-        page.each_chain(|entry, blocks| {
-            let names = (entry.run.replica, entry.run.partition);
+        page.for_each_chain(|entry, blocks| {
+            let owner_key = (entry.run.replica, entry.run.partition);
             let owner = match last_owner.take() {
-                Some((last_names, owner)) if last_names == names => owner,
+                Some((last_key, owner)) if last_key == owner_key => owner,
                 _ => self.ensure_owner(&guard, entry)?,
             };
             let new_entries = self.index.write_saved(&owner, blocks, entry.run);
             if new_entries != blocks.len() as u64 {
                 return Err(RowError::DuplicateEntry);
             }
-            last_owner = Some((names, owner));
+            last_owner = Some((owner_key, owner));
             Ok(())
         })?;
         self.index.store.reclaim();
@@ -139,7 +139,7 @@ impl SnapshotLoader {
         }
         let replica = match cleared {
             None => self.index.ensure_replica(guard, tenant, model, name).ok_or(RowError::TooManyNames)?,
-            Some(number) => self.ensure_cleared_replica(guard, entry.replica, *number)?,
+            Some(clear_number) => self.ensure_cleared_replica(guard, entry.replica, *clear_number)?,
         };
         let partition =
             self.index.ensure_partition(guard, &replica.domain, scheme, adapter).ok_or(RowError::TooManyNames)?;
@@ -150,12 +150,12 @@ impl SnapshotLoader {
         &mut self,
         guard: &CatalogGuard<'_>,
         name: &ReplicaName,
-        number: u64,
+        clear_number: u64,
     ) -> Result<Arc<Replica>, RowError> {
-        if number >= self.index.next_clear_number {
+        if clear_number >= self.index.next_clear_number {
             return Err(RowError::UnassignedClearNumber);
         }
-        if let Some(replica) = self.cleared.get(&number) {
+        if let Some(replica) = self.cleared.get(&clear_number) {
             if !replica.has_names(&name.tenant, &name.model, &name.replica) {
                 return Err(RowError::DuplicateClearNumber);
             }
@@ -164,8 +164,8 @@ impl SnapshotLoader {
         let replica =
             self.index.create_replica(guard, &name.tenant, &name.model, &name.replica).ok_or(RowError::TooManyNames)?;
         replica.is_cleared.store(true, Ordering::Relaxed);
-        self.index.register_cleared(&replica, number);
-        self.cleared.insert(number, Arc::clone(&replica));
+        self.index.queue_for_purge(&replica, clear_number);
+        self.cleared.insert(clear_number, Arc::clone(&replica));
         Ok(replica)
     }
 }

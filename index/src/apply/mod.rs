@@ -88,12 +88,12 @@ pub struct Index {
     /// Reusable buffer for writes.
     edits: Vec<SlabEdit>,
     /// Reusable buffer for reported evictions.
-    positions: Vec<SlabPosition>,
+    position_buffer: Vec<SlabPosition>,
     /// Evictions reported by the current batch that aren't removed from the store yet.
     pending_eviction: Option<PendingEviction>,
     deferred: DeferredEvictions,
     /// Slabs that have too many spans.
-    crowded: Vec<u32>,
+    crowded_slabs: Vec<u32>,
     /// Replica that was looked up last. Consecutive reports usually name the same one.
     last_replica: Option<Arc<Replica>>,
     /// Partition that was looked up last.
@@ -110,7 +110,7 @@ pub struct Index {
     meta: ClusterMeta,
     policies: PolicySet,
     /// True if the policy of any tenant is LFU.
-    has_lfu: bool,
+    has_lfu_tenants: bool,
     pub(crate) time_us: u64,
     pub(crate) applied_index: u64,
     digest: u128,
@@ -147,10 +147,10 @@ impl Index {
             changed_lists: ChangedLists::default(),
             block_sizes: BlockSizes::default(),
             edits: Vec::new(),
-            positions: Vec::new(),
+            position_buffer: Vec::new(),
             pending_eviction: None,
             deferred: DeferredEvictions::default(),
-            crowded: Vec::new(),
+            crowded_slabs: Vec::new(),
             last_replica: None,
             last_partition: None,
             snapshot_walk: None,
@@ -160,7 +160,7 @@ impl Index {
             sessions: Sessions::default(),
             meta: ClusterMeta::default(),
             policies: PolicySet::default(),
-            has_lfu: false,
+            has_lfu_tenants: false,
             time_us: 0,
             applied_index: 0,
             digest: 0,
@@ -203,7 +203,7 @@ impl Index {
         self.period.has_evictions |= applied.evictions.has_cap_or_quota_evictions();
         self.period.advance(self.time_us, self.meta.max_entries);
         self.sync_orders();
-        self.publish_status(log_index);
+        self.finish_log_entry(log_index);
         applied
     }
 
@@ -229,7 +229,7 @@ impl Index {
             if self.pending_eviction.is_none()
                 && let Some(ahead) = batch.deltas.get(at + PREFETCH_DISTANCE)
             {
-                self.prefetch(ahead);
+                self.prefetch_evicted_hash(ahead);
             }
             self.apply_delta(&guard, delta, &mut run, applied);
         }
@@ -239,7 +239,7 @@ impl Index {
     }
 
     /// Ends a log entry: publishes the replica lists, block sizes and status to readers, and frees unused memory.
-    pub(crate) fn publish_status(&mut self, log_index: u64) {
+    pub(crate) fn finish_log_entry(&mut self, log_index: u64) {
         self.applied_index = log_index;
         self.publish_lists();
         self.publish_block_sizes();

@@ -22,7 +22,7 @@ impl Index {
         let new_digest = digest::policies(&new);
         self.digest = self.digest.wrapping_sub(old_digest).wrapping_add(new_digest);
 
-        self.has_lfu = new.policies.values().any(|policy| policy.eviction == EvictionPolicy::Lfu);
+        self.has_lfu_tenants = new.policies.values().any(|policy| policy.eviction == EvictionPolicy::Lfu);
         self.policies = new;
         self.update_tenants();
         self.publish_settings();
@@ -68,7 +68,7 @@ impl Index {
         }
         let mut replicas = Vec::new();
         for (number, replica) in self.replicas.iter() {
-            if replica.clear_number.is_none() && changed_tenants.contains(&replica.shared.domain.tenant.number) {
+            if !replica.is_cleared() && changed_tenants.contains(&replica.shared.domain.tenant.number) {
                 replicas.push(number);
             }
         }

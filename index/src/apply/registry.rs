@@ -9,6 +9,8 @@
 //! nodes, and have no influence on results. A function that creates an item returns `None` if the numbers, or the
 //! replica slots of the domain, are exhausted.
 //!
+//! The store refers to a replica by its *slot* in the domain. The `shared` part of an item is visible to readers.
+//!
 //! A *cleared* replica has lost its name, and is identified by a *clear number* until its *dead* entries are purged.
 
 use crate::apply::Index;
@@ -65,6 +67,7 @@ pub(crate) struct DomainState {
     pub(crate) directory: Arc<ReplicaDirectory>,
     /// Counts of the model over all tenants; `None` for the reserved tenant.
     pub(crate) model: Option<Arc<Model>>,
+    /// Count of the replicas, including cleared ones.
     replicas: u32,
     /// Partitions with entries, including dead ones.
     pub(crate) partitions: u32,
@@ -78,8 +81,9 @@ pub(crate) struct DomainState {
 pub(crate) struct ScopeState {
     pub(crate) shared: Arc<Scope>,
     domain_id: u64,
+    /// Count of the scope's partitions.
     partitions: u32,
-    /// Changed list of the replicas with entries that isn't published yet.
+    /// The next value of `Scope::serving`, if it has changed since it was last published.
     pub(crate) unpublished_serving: Option<Vec<Arc<Replica>>>,
 }
 
@@ -97,7 +101,7 @@ pub(crate) struct PartitionState {
 /// Maximum number of replica slots in a domain, including those that are about to become free.
 const MAX_REPLICA_SLOTS: u32 = 1 << crate::store::REPLICA_SLOT_BITS;
 
-/// Access to the shared tables during one step. The guard keeps references into the table of names valid.
+/// Access to the shared tables. The guard keeps references into the table of names valid.
 pub(crate) struct CatalogGuard<'t> {
     pub(crate) tables: &'t Tables,
     pub(crate) names: LocalGuard<'t>,
@@ -199,16 +203,16 @@ impl Index {
     }
 
     /// Assigns a replica slot: the number by which spans refer to the replica.
-    fn assign_slot(&mut self, domain: u32, replica: u32) -> Option<u32> {
-        self.limit_waiting_slots();
+    fn assign_slot(&mut self, domain_number: u32, replica_number: u32) -> Option<u32> {
+        self.limit_removed_slots();
         self.reclaim_slots();
-        let domain = &mut self.domains[domain];
+        let domain = &mut self.domains[domain_number];
         if let Some(slot) = domain.free_slots.pop() {
-            domain.slots[slot as usize] = replica;
+            domain.slots[slot as usize] = replica_number;
             return Some(slot);
         }
         let slot = u32::try_from(domain.slots.len()).ok().filter(|&slot| slot < MAX_REPLICA_SLOTS)?;
-        domain.slots.push(replica);
+        domain.slots.push(replica_number);
         Some(slot)
     }
 
@@ -404,7 +408,7 @@ impl Index {
     pub(crate) fn remove_replica(&mut self, guard: &CatalogGuard<'_>, number: u32) {
         let Some(replica) = self.replicas.remove(number) else { return };
         let domain = &replica.shared.domain;
-        self.retire_slot(&replica.shared);
+        self.schedule_slot_reuse(&replica.shared);
         self.remove_name_bytes(domain.tenant.number, replica.shared.counted_bytes());
         self.domains[domain.number].replicas -= 1;
         if self.domains[domain.number].replicas == 0 {

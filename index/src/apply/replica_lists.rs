@@ -1,8 +1,8 @@
 //! Maintains the lists of replicas that lookups read:
 //!
-//! - the *slots* of a domain, through which spans refer to replicas;
+//! - the *slots* of a domain (tenant and model), through which spans (ranges of entries) refer to replicas;
 //! - the *reporting* replicas of a domain, which have stats;
-//! - the *serving* replicas of a scope, which have entries and aren't hidden.
+//! - the *serving* replicas of a scope (domain and hash scheme), which have entries and aren't hidden.
 //!
 //! A list is published by replacing it as a whole. With thousands of replicas, the copy costs more than the change. So
 //! each list is copied at its first change in a log entry, and published at the end of the log entry.
@@ -14,8 +14,8 @@ use crate::apply::Index;
 use crate::catalog::names::{Replica, ReplicaSlots};
 use std::sync::Arc;
 
-/// Publish early once this many slots wait.
-const MAX_WAITING_SLOTS: usize = 1_024;
+/// Publish early once this many removed slots are unpublished.
+const MAX_REMOVED_SLOTS: usize = 1_024;
 
 /// Changed lists of a domain that aren't published yet.
 #[derive(Default)]
@@ -108,7 +108,7 @@ impl Index {
     }
 
     /// Schedules the slot of a removed replica for reuse, once no reader can mistake a new replica for the old one.
-    pub(crate) fn retire_slot(&mut self, replica: &Replica) {
+    pub(crate) fn schedule_slot_reuse(&mut self, replica: &Replica) {
         let domain = &replica.domain;
         let removed = RemovedSlot { domain_number: domain.number, domain_id: domain.id, slot: replica.slot };
         self.changed_lists.removed_slots.push(removed);
@@ -132,9 +132,9 @@ impl Index {
         }
     }
 
-    /// Publishes the lists early if many slots wait for it, so that one log entry can't use up all slots.
-    pub(crate) fn limit_waiting_slots(&mut self) {
-        if self.changed_lists.removed_slots.len() >= MAX_WAITING_SLOTS {
+    /// Publishes the lists early if many slots were removed, so that one log entry can't use up all slots.
+    pub(crate) fn limit_removed_slots(&mut self) {
+        if self.changed_lists.removed_slots.len() >= MAX_REMOVED_SLOTS {
             self.publish_lists();
         }
     }

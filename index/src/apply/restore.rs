@@ -19,21 +19,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Cluster id in a restored registration. No cluster has it, so the nodes ask the producer to register again.
-const FROM_BACKUP: u128 = 0;
+const RESTORED_CLUSTER_ID: u128 = 0;
 /// Replaces the random number of a restored registration, so that the producer's next one isn't ignored as a repeat.
 const RESTORED_NUMBER: u64 = 0;
 
 impl Index {
     /// Applies a step, unless it is out of sequence.
     pub(crate) fn apply_restore(&mut self, log_index: u64, step: &RestoreStep, applied: &mut Applied) {
-        let Some(mut entries) = self.entries_restored_before(step) else { return };
+        let Some(mut entry_count) = self.entries_restored_before(step) else { return };
         let tables = Arc::clone(&self.tables);
         let guard = CatalogGuard::new(&tables);
         match &step.action {
             RestoreAction::Begin { cluster_id, .. } => self.clear_for_restore(&guard, *cluster_id),
             RestoreAction::Engines(rows) => self.restore_engines(log_index, rows),
             RestoreAction::Stats(rows) => rows.iter().for_each(|row| self.restore_stats(&guard, row)),
-            RestoreAction::Entries(page) => entries = entries.saturating_add(self.restore_page(&guard, page, applied)),
+            RestoreAction::Entries(page) => {
+                entry_count = entry_count.saturating_add(self.restore_page(&guard, page, applied));
+            }
             RestoreAction::End => {}
         }
         let is_finished = step.action == RestoreAction::End;
@@ -41,7 +43,7 @@ impl Index {
             id: step.id,
             last_step: step.number,
             updated_us: self.time_us,
-            entries,
+            entries: entry_count,
             is_finished,
         });
     }
@@ -63,9 +65,10 @@ impl Index {
         let engines = self.tables.engines.load_full();
         let foreign = Vec::from_iter(engines.iter().filter(|engine| engine.registration().cluster_id != cluster_id));
         self.remove_engines(guard, &foreign);
+        let uncleared = self.replicas.iter().filter(|(_, replica)| replica.clear_number.is_none());
         // Cleared replicas are numbered in this order, so it must be the same on all nodes.
         let mut by_name = BTreeMap::new();
-        for (_, replica) in self.replicas.iter().filter(|(_, replica)| replica.clear_number.is_none()) {
+        for (_, replica) in uncleared {
             by_name.insert(replica.shared.id(), Arc::clone(&replica.shared));
         }
         for (id, replica) in by_name {
@@ -79,7 +82,7 @@ impl Index {
     fn is_restorable_replica(&self, id: &ReplicaId) -> bool {
         let is_valid =
             [&id.tenant, &id.model, &id.replica].iter().all(|name| is_valid_name(name)) && id.tenant != RESERVED_TENANT;
-        is_valid && self.engine(id).is_none_or(|engine| engine.registration().cluster_id == FROM_BACKUP)
+        is_valid && self.engine(id).is_none_or(|engine| engine.registration().cluster_id == RESTORED_CLUSTER_ID)
     }
 
     fn has_expired(&self, tenant: &str, last_seen_us: u64) -> bool {
@@ -88,15 +91,15 @@ impl Index {
 
     fn restore_engines(&mut self, log_index: u64, rows: &[(RegisteredEngine, EngineState)]) {
         let room = MAX_ENGINES.saturating_sub(self.tables.engines.load().len());
-        let mut new = BTreeMap::new();
+        let mut restored = BTreeMap::new();
         for (saved, state) in rows {
             let id = &saved.registration.id;
-            if new.len() >= room || !is_valid_registration(&saved.registration) || self.engine(id).is_some() {
+            if restored.len() >= room || !is_valid_registration(&saved.registration) || self.engine(id).is_some() {
                 continue;
             }
             let registration = Registration {
                 number: RESTORED_NUMBER,
-                cluster_id: FROM_BACKUP,
+                cluster_id: RESTORED_CLUSTER_ID,
                 is_new_cache: true,
                 ..saved.registration.clone()
             };
@@ -107,18 +110,18 @@ impl Index {
                 EngineStatus::Active => self.time_us,
                 EngineStatus::Silent | EngineStatus::Leaving => state.last_report_us.min(self.time_us),
             };
-            new.insert(id, (engine, EngineState { last_report_us, status: state.status, ..Default::default() }));
+            restored.insert(id, (engine, EngineState { last_report_us, status: state.status, ..Default::default() }));
         }
-        self.set_engines(new.into_values().collect());
+        self.set_engines(restored.into_values().collect());
         self.hide_inactive_engines();
     }
 
     fn restore_stats(&mut self, guard: &CatalogGuard<'_>, row: &StatsRow) {
-        let StatsRow { tenant, model, replica, .. } = row;
-        let id = ReplicaId { tenant: tenant.clone(), model: model.clone(), replica: replica.clone() };
+        let StatsRow { tenant, model, replica: name, .. } = row;
+        let id = ReplicaId { tenant: tenant.clone(), model: model.clone(), replica: name.clone() };
         if self.is_restorable_replica(&id)
             && !self.has_expired(tenant, row.liveness_us)
-            && let Some(replica) = self.ensure_replica(guard, tenant, model, replica)
+            && let Some(replica) = self.ensure_replica(guard, tenant, model, name)
             && replica.stats.load().is_none()
         {
             self.replace_stats(&replica, &row.stats, row.payload_us.min(self.time_us));
@@ -129,15 +132,15 @@ impl Index {
     /// Restores a page, and then enforces the limits. Returns the number of new entries.
     fn restore_page(&mut self, guard: &CatalogGuard<'_>, page: &EntryPage, applied: &mut Applied) -> u64 {
         let mut added_by_tenant: BTreeMap<&str, u64> = BTreeMap::new();
-        let restored = page.each_chain(|entry, blocks| {
+        let decoded = page.for_each_chain(|entry, blocks| {
             if self.is_restorable_entry(entry) {
-                *added_by_tenant.entry(&entry.replica.tenant).or_default() +=
-                    self.restore_chain(guard, entry, blocks, applied);
+                let added = self.restore_chain(guard, entry, blocks, applied);
+                *added_by_tenant.entry(&entry.replica.tenant).or_default() += added;
             }
             Ok(())
         });
         // Applying a log entry can't fail. The rest of a damaged page is skipped, and counts as one refusal.
-        if restored.is_err() {
+        if decoded.is_err() {
             applied.refused += 1;
         }
         for (tenant, added) in &added_by_tenant {
@@ -169,9 +172,9 @@ impl Index {
         blocks: &mut Vec<Block<'_>>,
         applied: &mut Applied,
     ) -> u64 {
-        let ReplicaName { tenant, model, replica, .. } = entry.replica;
+        let ReplicaName { tenant, model, replica: name, .. } = entry.replica;
         let PartitionName { scheme, adapter } = entry.partition;
-        let Some(replica) = self.ensure_replica(guard, tenant, model, replica) else { return 0 };
+        let Some(replica) = self.ensure_replica(guard, tenant, model, name) else { return 0 };
         let Some(partition) = self.ensure_partition(guard, &replica.domain, scheme, adapter) else {
             self.remove_if_empty(guard, replica.number);
             return 0;

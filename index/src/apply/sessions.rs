@@ -69,10 +69,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn skips_repeated_batches_and_removes_the_longest_idle_session() {
+    fn skips_repeated_batches() {
         let mut sessions = Sessions::default();
         assert!(sessions.accept(7, 3, 10));
-        assert!(!sessions.accept(7, 3, 11));
+        assert!(!sessions.accept(7, 3, 11), "the same sequence number");
+        assert!(!sessions.accept(7, 2, 12), "an earlier sequence number");
+        assert!(sessions.accept(7, 4, 12));
+    }
+
+    #[test]
+    fn removes_the_longest_idle_sessions_first() {
+        let mut sessions = Sessions::default();
+        assert!(sessions.accept(7, 3, 10));
         assert!(!sessions.accept(7, 2, 12));
         assert!(sessions.accept(7, 4, 12));
         for session in 0..MAX_SESSIONS as u128 {
@@ -81,8 +89,11 @@ mod tests {
         assert_eq!(sessions.len(), MAX_SESSIONS as u64);
         assert!(sessions.accept(7, 1, 14), "7 was idle longest and was removed");
         assert!(sessions.accept(1_000, 0, 14), "of equally idle sessions the smallest id is removed first");
-        assert_eq!(sessions.expire(23, 9, 2), 2);
-        assert_eq!(sessions.expire(23, 9, u64::MAX), MAX_SESSIONS as u64 - 4);
-        assert_eq!(sessions.expire(23, 9, u64::MAX), 0, "a session that was idle for exactly the TTL stays");
+
+        let ttl_us = 9;
+        let now_us = 14 + ttl_us;
+        assert_eq!(sessions.expire(now_us, ttl_us, 2), 2, "stops at the limit");
+        assert_eq!(sessions.expire(now_us, ttl_us, u64::MAX), MAX_SESSIONS as u64 - 4, "two are gone, two stay");
+        assert_eq!(sessions.expire(now_us, ttl_us, u64::MAX), 0, "sessions idle for exactly the TTL stay");
     }
 }

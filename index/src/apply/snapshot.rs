@@ -110,7 +110,8 @@ impl Index {
         if were_ever_set {
             records.push_back(SnapshotRecord::EngineOverrides((**overrides).clone()));
         }
-        if !self.entry_weights().0.is_empty() {
+        let has_weights = !self.entry_weights().0.is_empty();
+        if has_weights {
             records.push_back(SnapshotRecord::EntryWeights(self.entry_weights().clone()));
         }
         records.extend(self.restore.map(SnapshotRecord::Restore));
@@ -135,21 +136,21 @@ impl Index {
 /// Groups items into records of about [`TARGET_RECORD_BYTES`].
 fn push_records<T>(
     items: impl Iterator<Item = T>,
-    bytes: impl Fn(&T) -> usize,
-    record: impl Fn(Vec<T>) -> SnapshotRecord,
+    item_size: impl Fn(&T) -> usize,
+    to_record: impl Fn(Vec<T>) -> SnapshotRecord,
     records: &mut VecDeque<SnapshotRecord>,
 ) {
     let mut group = Vec::new();
-    let mut size = 0;
+    let mut group_size = 0;
     for item in items {
-        size += bytes(&item);
+        group_size += item_size(&item);
         group.push(item);
-        if size >= TARGET_RECORD_BYTES {
-            records.push_back(record(std::mem::take(&mut group)));
-            size = 0;
+        if group_size >= TARGET_RECORD_BYTES {
+            records.push_back(to_record(std::mem::take(&mut group)));
+            group_size = 0;
         }
     }
     if !group.is_empty() {
-        records.push_back(record(group));
+        records.push_back(to_record(group));
     }
 }

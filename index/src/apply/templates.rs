@@ -15,11 +15,12 @@ impl Index {
         let has_effect = match (templates.get(&change.id), &change.text) {
             (Some(old), Some(text)) => old.text != *text,
             (None, Some(_)) => templates.len() < MAX_TEMPLATES,
-            (old, None) => old.is_some(),
+            (Some(_), None) => true,
+            (None, None) => false,
         };
         if has_effect && change.check().is_ok() {
-            let template = |text: &String| Template { id: change.id.clone(), text: text.clone(), revision: log_index };
-            self.replace_template(&change.id, change.text.as_ref().map(template));
+            let new = change.text.clone().map(|text| Template { id: change.id.clone(), text, revision: log_index });
+            self.replace_template(&change.id, new);
         }
     }
 

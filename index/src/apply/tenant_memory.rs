@@ -12,9 +12,9 @@ use crate::shares::{self, TenantMemory};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The names of a tenant may take the memory of the index, divided by this number.
+/// The names of a tenant may use an eighth of the memory of the index.
 const NAME_BYTES_DIVISOR: u64 = 8;
-/// The registrations of a tenant may take its limit for names, divided by this number.
+/// The registrations of a tenant may use half as much memory as its names.
 const REGISTRATION_BYTES_DIVISOR: u64 = 2;
 /// Lowest limit for the names of a tenant, however small the index is.
 const MIN_NAME_BYTES: u64 = 512 << 10;
@@ -29,8 +29,8 @@ impl Index {
         for (number, state) in self.tenants.iter().filter(|(_, state)| !state.shared.is_reserved) {
             let tenant = Arc::clone(&state.shared.name);
             let cleared = state.cleared.iter().filter_map(|clear_number| self.cleared.get(clear_number));
-            let dead_entries: u64 = cleared.map(|replica| self.replicas[*replica].entries).sum();
-            let entries = state.shared.entries.get() + dead_entries;
+            let cleared_entries: u64 = cleared.map(|replica| self.replicas[*replica].entries).sum();
+            let entries = state.shared.entries.get() + cleared_entries;
             let bytes = state.name_bytes + engines.bytes_of(&tenant);
             by_number.insert(number, TenantMemory { tenant, entries, bytes });
         }
@@ -59,8 +59,8 @@ impl Index {
         is_limited.then(|| (self.meta.max_bytes / NAME_BYTES_DIVISOR).max(MIN_NAME_BYTES))
     }
 
-    /// True if the tenant may have more names, or the update adds none. The deferred evictions may remove names, so
-    /// they are made before an update is refused.
+    /// True if the tenant may have more names, or the update adds none. Before refusing an update, runs the evictions
+    /// that were deferred to the end of the log entry, because they may remove names.
     pub(super) fn admits_names(&mut self, guard: &CatalogGuard<'_>, update: &Update, applied: &mut Applied) -> bool {
         if !self.is_at_name_limit(guard, &update.tenant) {
             return true;

@@ -40,27 +40,27 @@ pub(crate) struct InferredSize {
 impl TokenHistogram {
     /// Adds one entry for each token count. The counts must be positive.
     pub(crate) fn add(&mut self, token_counts: &[u32]) {
-        let mut next = 0;
+        let mut expected = 0;
         for &tokens in token_counts {
-            let at = self.find(tokens, next).unwrap_or_else(|at| {
+            let at = self.find(tokens, expected).unwrap_or_else(|at| {
                 self.rows.insert(at, Row { tokens, entries: 0 });
                 at
             });
             self.rows[at].entries += 1;
-            next = at + 1;
+            expected = at + 1;
         }
     }
 
     /// Removes one entry for each token count, and ignores counts that have no entry.
     pub(crate) fn remove(&mut self, token_counts: &[u32]) {
-        let mut next = 0;
+        let mut expected = 0;
         let mut has_empty_rows = false;
         for &tokens in token_counts {
-            let Ok(at) = self.find(tokens, next) else { continue };
+            let Ok(at) = self.find(tokens, expected) else { continue };
             let row = &mut self.rows[at];
             row.entries = row.entries.saturating_sub(1);
             has_empty_rows |= row.entries == 0;
-            next = at + 1;
+            expected = at + 1;
         }
         if has_empty_rows {
             self.rows.retain(|row| row.entries > 0);
@@ -123,11 +123,11 @@ fn suggested_sizes(rows: &[Row]) -> Vec<u32> {
 /// Counts the links of a size. Returns `None` if fewer than half of the `entries` in the rows end at a multiple of the
 /// size, or if an unusual size has no link.
 fn evaluate(rows: &[Row], entries: u64, block_tokens: u32) -> Option<InferredSize> {
-    let mut multiples = 0;
+    let mut aligned_entries = 0;
     let mut links = 0;
     let mut previous: Option<&Row> = None;
     for row in rows.iter().filter(|row| row.tokens.is_multiple_of(block_tokens)) {
-        multiples += u64::from(row.entries);
+        aligned_entries += u64::from(row.entries);
         if let Some(previous) = previous
             && row.tokens - previous.tokens == block_tokens
         {
@@ -135,9 +135,9 @@ fn evaluate(rows: &[Row], entries: u64, block_tokens: u32) -> Option<InferredSiz
         }
         previous = Some(row);
     }
-    let fits_most_entries = multiples * 2 >= entries;
+    let fits_enough_entries = aligned_entries * 2 >= entries;
     let has_evidence = links > 0 || USUAL_SIZES.contains(&block_tokens);
-    (fits_most_entries && has_evidence).then_some(InferredSize { block_tokens, links })
+    (fits_enough_entries && has_evidence).then_some(InferredSize { block_tokens, links })
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Writes and removes entries, and updates counts, orders and names accordingly. Which entries are removed is decided
-//! in `evict`.
+//! Writes and removes entries, and updates counts, eviction orders and names accordingly. The `evict` module
+//! decides which entries to remove.
 //!
 //! A *slab* stores adjacent hashes of one partition, see [`crate::store`]. In a full index, evictions are *deferred* to
 //! the end of the log entry.
@@ -17,7 +17,7 @@ use crate::store::{
 };
 use std::sync::Arc;
 
-/// Value of [`ChainTail::step`] while the size of a chain's blocks is unknown.
+/// Value of [`ChainTail::step`], the number of tokens in a chain's last block, while that number is unknown.
 const UNKNOWN_STEP: i32 = 0;
 
 /// Replica and partition of an entry.
@@ -77,7 +77,7 @@ impl Index {
         tail: Option<ChainTail>,
         applied: &mut Applied,
     ) -> u64 {
-        let on_older = if self.has_deferred() { OnOlderEntry::Stop } else { OnOlderEntry::Refresh };
+        let on_older = if self.has_deferred_evictions() { OnOlderEntry::Stop } else { OnOlderEntry::Refresh };
         let written = self.write_until(owner, blocks, attributes, tail, on_older);
         let (head, rest) = blocks.split_at(written.blocks);
         self.changes.record_added(owner, head);
@@ -118,16 +118,16 @@ impl Index {
         let written_blocks = self.store.insert(&mut insertion, blocks);
         self.count_fresh_entries(written_blocks as u64, attributes.seen_us);
         self.replicas[replica_number].tail = insertion.tail;
-        let mut added = 0;
+        let mut new_entries = 0;
         for edit in edits.iter().filter(|edit| edit.changed) {
             self.count_edit(replica_number, partition_number, edit);
             self.update_orders(replica_number, edit, attributes.seen_us);
             self.update_prefix_order(&owner.replica, edit, attributes.seen_us);
-            added += u64::from(edit.added);
+            new_entries += u64::from(edit.added);
         }
         self.edits = edits;
         self.split_crowded_slabs();
-        Written { blocks: written_blocks, new_entries: added }
+        Written { blocks: written_blocks, new_entries }
     }
 
     /// Removes a replica's entries in the sorted `ranges` of a slab. Returns how many were removed.
@@ -153,6 +153,7 @@ impl Index {
         self.count_edit(replica_number, partition_number, &edit);
         let others_still_hold_some = edit.removed > edit.prefixes_removed;
         if others_still_hold_some {
+            // A prefix is as old as its newest entry, so these prefixes may have become older.
             self.reset_prefix_bound(&shared, slab);
         }
         self.remove_if_unused(guard, replica_number, partition_number);
@@ -169,20 +170,20 @@ impl Index {
         limit: u64,
         bound: Option<EvictionRank>,
     ) -> u64 {
-        let EvictionCandidate { replica, mut top } = candidate;
+        let EvictionCandidate { replica: replica_number, mut top } = candidate;
         let mut evicted_count = 0;
         // Each round evicts from one slab. The replica may be removed with its last entry.
-        while let Some(state) = self.replicas.get(replica) {
+        while let Some(state) = self.replicas.get(replica_number) {
             let slot = state.shared.slot;
             // Stop at `bound`, or where the replica's next slab is due, whichever comes first.
             let slab_bound = bound.into_iter().chain(top.next).min();
             let ranges = self.store.first_entries(top.position(), slot, rank_by, slab_bound, limit - evicted_count);
-            let removed = self.remove_entries(guard, replica, top.slab, &ranges);
+            let removed = self.remove_entries(guard, replica_number, top.slab, &ranges);
             evicted_count += removed;
             if removed == 0 || evicted_count >= limit {
                 break;
             }
-            match self.first_of_replica(replica, rank_by) {
+            match self.first_of_replica(replica_number, rank_by) {
                 Some(next) if bound.is_none_or(|bound| next.first.rank() < bound) => top = next,
                 _ => break,
             }

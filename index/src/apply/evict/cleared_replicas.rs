@@ -27,7 +27,7 @@ impl Index {
         self.remove_from_orders(replica.number);
         self.unregister_replica(guard, replica);
         self.count_as_dead(replica, entries);
-        self.register_cleared(replica, self.next_clear_number);
+        self.queue_for_purge(replica, self.next_clear_number);
         self.next_clear_number = self.next_clear_number.wrapping_add(1);
     }
 
@@ -48,7 +48,7 @@ impl Index {
     }
 
     /// Sets the clear number of a replica, and queues the replica for purging.
-    pub(crate) fn register_cleared(&mut self, replica: &Replica, clear_number: u64) {
+    pub(crate) fn queue_for_purge(&mut self, replica: &Replica, clear_number: u64) {
         self.replicas[replica.number].clear_number = Some(clear_number);
         self.cleared.insert(clear_number, replica.number);
         self.tenants[replica.domain.tenant.number].cleared.insert(clear_number);
@@ -73,8 +73,8 @@ impl Index {
         purged
     }
 
-    /// Like [`Index::purge_replica`], but first tries the faster way of purging only the entries with the oldest
-    /// last-seen time, as a group.
+    /// Purges at most `limit` entries that share a replica's oldest last-seen time. Returns how many. Falls back to the
+    /// slower [`Index::purge_replica`] if there are too many such entries to search.
     fn purge_same_age(&mut self, guard: &CatalogGuard<'_>, clear_number: u64, limit: u64) -> u64 {
         let Some(&replica) = self.cleared.get(&clear_number) else { return 0 };
         let Some(top) = self.first_of_replica(replica, RankBy::Age) else { return 0 };

@@ -26,12 +26,11 @@ pub(crate) struct DeferredEvictions {
 }
 
 impl Index {
-    /// True if evictions are deferred.
-    pub(crate) fn has_deferred(&self) -> bool {
+    pub(crate) fn has_deferred_evictions(&self) -> bool {
         self.deferred.excess.is_some()
     }
 
-    /// Runs the deferred evictions.
+    /// Runs the deferred evictions, and records when the index was last full.
     pub(crate) fn evict_deferred(&mut self, guard: &CatalogGuard<'_>, applied: &mut Applied) {
         let Some(Excess { tenant, entries }) = self.deferred.excess.take() else { return };
         if self.evict_from_tenant(guard, tenant, entries, applied) > 0 {
@@ -44,7 +43,7 @@ impl Index {
     pub(crate) fn can_defer(&self, tenant: &str, seen_us: u64) -> bool {
         // The oldest entries are evicted first, and those of the current log entry are the newest.
         seen_us == self.time_us
-            && !self.has_lfu
+            && !self.has_lfu_tenants
             && !self.has_cleared_replicas()
             && !self.policies.quotas.contains_key(tenant)
     }
@@ -61,12 +60,15 @@ impl Index {
         }
         if excess == 0 {
             // This update requires nothing, but evictions that earlier updates deferred must not be dropped.
-            return !self.has_deferred();
+            return !self.has_deferred_evictions();
         }
         // All entries must come from one tenant, because later updates can change which tenant is the largest.
         let Some(largest) = self.largest_tenant() else { return false };
         let changes_tenant = self.deferred.excess.is_some_and(|deferred| deferred.tenant != largest.number);
-        if changes_tenant || largest.lead_entries < excess || self.has_engines(largest.number) {
+        if changes_tenant || largest.lead_entries < excess {
+            return false;
+        }
+        if self.has_engines(largest.number) {
             return false;
         }
         // Later updates add entries with the current time, which could change the choice among such entries.

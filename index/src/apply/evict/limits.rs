@@ -1,5 +1,5 @@
 //! Enforces the *cap* on the entries of the whole index. Entries are evicted in the order that the API contract
-//! defines. Every step has a budget of entries.
+//! defines. The next entry in that order is the *victim*.
 //!
 //! The cap evicts from the largest tenant, which always has more than an equal share. So a tenant that keeps to its
 //! share loses nothing.
@@ -29,7 +29,7 @@ struct AgeGroup {
 }
 
 impl Index {
-    /// Maximum number of entries removed in one step.
+    /// Size of a *slice*: the budget of entries that one round of cleanup may remove.
     pub(crate) fn slice_entries(&self) -> u64 {
         u64::from(self.meta.slice_entries).max(1)
     }
@@ -105,7 +105,7 @@ impl Index {
     ) -> u64 {
         let Some(candidate) = self.first_victim(excess.tenant) else { return 0 };
         let rank_by = self.tenants[excess.tenant].rank_by();
-        // Outside a group, the candidate's replica loses entries until the first entry of the next replica is due.
+        // Evicting from a single replica must stop at the rank of the next replica's victim.
         let bound = self.orders.victims.iter(excess.tenant).nth(1).map(VictimKey::rank);
         let seen_us = candidate.top.first.seen_us;
         let group = Some(AgeGroup { tenant: excess.tenant, seen_us });
@@ -137,11 +137,12 @@ impl Index {
         seen_us: u64,
         budget: u64,
     ) -> Option<u64> {
+        // The caller has already found the first victim.
         if excess.entries == 1 {
             return None;
         }
         let as_old = self.orders.victims.iter(excess.tenant).take_while(|key| key.age.last_seen_us <= seen_us);
-        // Each replica has at least one slab, so more of them would be too large a group.
+        // Each replica has at least one slab, so a group with more replicas is too large to search.
         let max_replicas = usize::try_from(excess.entries.max(SMALL_GROUP)).unwrap_or(usize::MAX);
         let replicas: Vec<u32> =
             as_old.take(max_replicas.saturating_add(1)).map(|key| key.age.replica.number).collect();

@@ -2,7 +2,10 @@
 //! entry. A quota also limits entries, because one prefix may have an entry on each of many replicas.
 //!
 //! The order of a tenant's prefixes is built when the tenant first exceeds its quota, and maintained from then on.
-//! A *slab* stores adjacent hashes of one partition, see [`crate::store`].
+//! Its *first* prefix is the next to be evicted.
+//!
+//! A *slab* stores adjacent hashes, and a *span* is a range of them that one replica holds. Spans name their replica by
+//! its *slot*, see [`crate::store`].
 
 use crate::applied::Applied;
 use crate::apply::Index;
@@ -75,7 +78,8 @@ impl Index {
         removed += evicted.entries;
 
         let excess = self.entries_over_quota(&tenant, quota);
-        removed + self.evict_from_tenant(guard, tenant.number, excess.min(budget.saturating_sub(removed)), applied)
+        let limit = excess.min(budget.saturating_sub(removed));
+        removed + self.evict_from_tenant(guard, tenant.number, limit, applied)
     }
 
     /// Purges entries of a tenant's cleared replicas while it is over quota, at most `budget`. Returns how many.
@@ -98,7 +102,7 @@ impl Index {
         while total.entries < budget && tenant.prefixes.get() > quota && self.tenants[tenant.number].cleared.is_empty()
         {
             let limit = (tenant.prefixes.get() - quota).min(budget - total.entries);
-            let evicted = self.evict_prefixes(guard, tenant, &mut cache, limit);
+            let evicted = self.evict_oldest_prefixes(guard, tenant, &mut cache, limit);
             if evicted.prefixes == 0 {
                 break;
             }
@@ -122,18 +126,18 @@ impl Index {
         // With equal last-seen times, a larger token count moves the prefix forward.
         let may_move_forward = edit.newest_us.is_some_and(|newest_us| seen_us <= newest_us);
         if edit.prefixes_added > 0 || may_move_forward || prefixes.may_precede_exact_key(seen_us) {
-            self.push_prefix(tenant, edit.slab, seen_us);
+            self.add_to_prefix_order(tenant, edit.slab, seen_us);
         }
     }
 
     /// Moves a slab to the front of the order, after a replica lost a prefix that other replicas still hold. The slab
     /// is then ranked again once before the next eviction, instead of once for each such replica.
     pub(crate) fn reset_prefix_bound(&mut self, replica: &Replica, slab: u32) {
-        self.push_prefix(&replica.domain.tenant, slab, 0);
+        self.add_to_prefix_order(&replica.domain.tenant, slab, 0);
     }
 
     /// Adds a slab to the order of prefixes, if there is one.
-    pub(crate) fn push_prefix(&mut self, tenant: &Tenant, slab: u32, seen_us: u64) {
+    pub(crate) fn add_to_prefix_order(&mut self, tenant: &Tenant, slab: u32, seen_us: u64) {
         let Self { tenants, store, .. } = self;
         if let Some(prefixes) = &mut tenants[tenant.number].prefix_order {
             prefixes.push_by_age(slab, seen_us);
@@ -170,7 +174,7 @@ impl Index {
 
     /// Evicts the oldest prefix of a tenant from all replicas. If a single replica holds it, may also evict the next
     /// prefixes of the slab, up to `limit` in total.
-    fn evict_prefixes(
+    fn evict_oldest_prefixes(
         &mut self,
         guard: &CatalogGuard<'_>,
         tenant: &Tenant,
@@ -179,6 +183,7 @@ impl Index {
     ) -> Evicted {
         let Some(top) = self.first_prefix(tenant, cache) else { return Evicted::default() };
         let slots = self.store.slots_at(top.slab, top.first.position);
+        // A span is evicted from its end toward its start.
         let span_has_more = top.first.span_start < top.first.position;
         if span_has_more && let [slot] = slots[..] {
             let ranges = self.store.first_entries(top.position(), slot, RankBy::Age, top.next, limit);

@@ -2,8 +2,9 @@
 //! Consecutive events for adjacent positions of a slab are collected in a *pending eviction*, and removed together. Any
 //! other change finishes the pending eviction first, so the result is the same.
 //!
-//! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
-//! [`crate::store`].
+//! A *domain* is a tenant and a model, with a *partition* for each hash scheme and adapter. A *slab* stores adjacent
+//! hashes of one partition, and a *span* is a range of them that one replica holds. The [store](crate::store) names a
+//! domain by its *id* and a replica by its *slot*, whereas a *number* is an index into one of the writer's arenas.
 
 use crate::apply::Index;
 use crate::apply::registry::CatalogGuard;
@@ -15,8 +16,7 @@ use std::sync::Arc;
 /// Neighbouring positions of a slab that will be removed from a replica.
 #[derive(Copy, Clone)]
 pub(crate) struct PendingEviction {
-    /// Number of the replica.
-    replica: u32,
+    replica_number: u32,
     slab: u32,
     range: PositionRange,
     /// Span that contains the positions.
@@ -54,7 +54,7 @@ impl Index {
         }
         let Some(replica) = self.find_replica(guard, &event.tenant, &event.model, &event.replica) else { return };
         // The buffer is reused to avoid an allocation for each event.
-        let mut positions = std::mem::take(&mut self.positions);
+        let mut positions = std::mem::take(&mut self.position_buffer);
         self.find_evicted(&replica, hash, adapter, &mut positions);
         if !self.try_collect_position(&replica, &positions) {
             // Finishing the pending eviction may compact or split its slab.
@@ -64,29 +64,28 @@ impl Index {
             if may_move {
                 self.find_evicted(&replica, hash, adapter, &mut positions);
             }
-            self.start_eviction(guard, &replica, &positions);
+            if let [SlabPosition { slab, position }] = positions[..] {
+                self.pending_eviction = self.new_pending_eviction(&replica, slab, position);
+            } else {
+                self.remove_positions(guard, &replica, &positions);
+            }
+            // Enables `try_collect_hash` for the next event. The replica may have been removed with its last entry.
+            self.last_replica = self.replicas.get(replica.number).map(|state| Arc::clone(&state.shared));
         }
-        self.positions = positions;
+        self.position_buffer = positions;
     }
 
-    /// Makes a single position the pending eviction. A hash that is in several partitions is removed at once.
-    fn start_eviction(&mut self, guard: &CatalogGuard<'_>, replica: &Replica, positions: &[SlabPosition]) {
-        if let &[SlabPosition { slab, position }] = positions {
-            self.pending_eviction = self.new_pending_eviction(replica, slab, position);
-        } else {
-            for &SlabPosition { slab, position } in positions {
-                self.remove_entries(guard, replica.number, slab, &[PositionRange::single(position)]);
-            }
-            self.split_crowded_slabs();
+    fn remove_positions(&mut self, guard: &CatalogGuard<'_>, replica: &Replica, positions: &[SlabPosition]) {
+        for &SlabPosition { slab, position } in positions {
+            self.remove_entries(guard, replica.number, slab, &[PositionRange::single(position)]);
         }
-        // Enables `try_collect_hash` for the next event. The replica may have been removed with its last entry.
-        self.last_replica = self.replicas.get(replica.number).map(|state| Arc::clone(&state.shared));
+        self.split_crowded_slabs();
     }
 
     /// Removes the collected entries.
     pub(crate) fn finish_pending_eviction(&mut self, guard: &CatalogGuard<'_>) {
-        if let Some(PendingEviction { replica, slab, range, .. }) = self.pending_eviction.take() {
-            self.remove_entries(guard, replica, slab, &[range]);
+        if let Some(PendingEviction { replica_number, slab, range, .. }) = self.pending_eviction.take() {
+            self.remove_entries(guard, replica_number, slab, &[range]);
             self.split_crowded_slabs();
         }
     }
@@ -98,8 +97,9 @@ impl Index {
         if !pending.is_only_partition || adapter.is_some() {
             return false;
         }
+        // Reading the names from this cache keeps `PendingEviction` `Copy`. After a miss, the caller looks them up.
         let Some(replica) = &self.last_replica else { return false };
-        if replica.number != pending.replica || !replica.has_names(&event.tenant, &event.model, &event.replica) {
+        if replica.number != pending.replica_number || !replica.has_names(&event.tenant, &event.model, &event.replica) {
             return false;
         }
         let PendingEviction { slab, range, .. } = *pending;
@@ -113,7 +113,7 @@ impl Index {
     fn try_collect_position(&mut self, replica: &Replica, positions: &[SlabPosition]) -> bool {
         let &[SlabPosition { slab, position }] = positions else { return false };
         let Some(pending) = &mut self.pending_eviction else { return false };
-        pending.replica == replica.number && pending.slab == slab && pending.try_extend(position)
+        pending.replica_number == replica.number && pending.slab == slab && pending.try_extend(position)
     }
 
     /// Replaces `positions` with the places at which a replica holds a hash, for one adapter or for all.
@@ -131,7 +131,7 @@ impl Index {
         let span = self.store.span(slab, replica.slot, position)?;
         let is_only_partition = self.domains.get(replica.domain.number).is_some_and(|domain| domain.partitions == 1);
         Some(PendingEviction {
-            replica: replica.number,
+            replica_number: replica.number,
             slab,
             range: PositionRange::single(position),
             span: span.range(),

@@ -13,10 +13,10 @@ impl Index {
     pub(crate) fn sweep(&mut self, applied: &mut Applied) {
         let tables = Arc::clone(&self.tables);
         let guard = CatalogGuard::new(&tables);
-        let slice = self.slice_entries();
-        let purged = self.purge(&guard, slice);
+        let full_budget = self.slice_entries();
+        let purged = self.purge(&guard, full_budget);
         applied.purged += purged;
-        let mut budget = slice - purged;
+        let mut budget = full_budget - purged;
         budget -= self.expire_entries(&guard, budget, applied);
         if budget > 0 {
             let tenants: Vec<String> = self.policies.quotas.keys().cloned().collect();
@@ -27,27 +27,27 @@ impl Index {
         }
         budget -= self.enforce_cap(&guard, budget, applied);
 
-        let stats = self.expire_oldest_stats(&guard, slice);
-        applied.expired_stats += stats;
-        let sessions = self.sessions.expire(self.time_us, self.meta.session_ttl_us, slice);
-        let engines = self.expire_engines(&guard, slice);
-        self.sweep_was_full = budget == 0 || stats == slice || sessions == slice || engines == slice;
+        let expired_stats = self.expire_oldest_stats(&guard, full_budget);
+        applied.expired_stats += expired_stats;
+        let expired_sessions = self.sessions.expire(self.time_us, self.meta.session_ttl_us, full_budget);
+        let expired_engines = self.expire_engines(&guard, full_budget);
+        self.sweep_was_full = budget == 0 || [expired_stats, expired_sessions, expired_engines].contains(&full_budget);
     }
 
     /// Removes at most `limit` expired entries, oldest first. Returns how many.
     fn expire_entries(&mut self, guard: &CatalogGuard<'_>, limit: u64, applied: &mut Applied) -> u64 {
         let mut expired = 0;
         // Entries of the same age are removed as a group. A group that proves too large isn't searched again.
-        let mut too_large_us = None;
+        let mut skipped_group_us = None;
         while expired < limit {
             let Some(candidate) = self.first_expired() else { break };
             let seen_us = candidate.top.first.seen_us;
-            if too_large_us != Some(seen_us) {
+            if skipped_group_us != Some(seen_us) {
                 if let Some(count) = self.expire_same_age(guard, seen_us, limit - expired, applied) {
                     expired += count;
                     continue;
                 }
-                too_large_us = Some(seen_us);
+                skipped_group_us = Some(seen_us);
             }
             match self.expire_from_replica(guard, candidate, limit - expired, applied) {
                 0 => break,
@@ -87,7 +87,7 @@ impl Index {
         limit: u64,
         applied: &mut Applied,
     ) -> Option<u64> {
-        let replicas = self.orders.ages.expired_at(seen_us, self.time_us, self.meta.default_ttl_us);
+        let replicas = self.orders.ages.replicas_with_expired(seen_us, self.time_us, self.meta.default_ttl_us);
         // Read the policies first, because a replica is removed with its last entry.
         let lfu_replicas: Vec<u32> =
             replicas.iter().copied().filter(|&replica| self.tenant_of_replica(replica).is_lfu).collect();

@@ -51,7 +51,7 @@ impl PartialEq for AgeKey {
 
 impl Eq for AgeKey {}
 
-/// Position of an entry in the eviction order at the cap: access count (0 for LRU tenants), then age.
+/// Order in which a full index chooses the *victims* to evict: access count (0 for LRU tenants), then age.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct VictimKey {
     pub(crate) accesses: u32,
@@ -152,12 +152,13 @@ impl<C: Ord, K: Ord> ClassOrder<C, K> {
 impl<K: Aged> TtlOrder<K> {
     /// Returns the expired key that follows [`Self::first_expired`].
     pub(crate) fn second_expired(&self, now_us: u64, default_ttl_us: u64) -> Option<&K> {
-        let mut firsts: Vec<&K> = Vec::new();
+        let mut candidates: Vec<&K> = Vec::new();
         for (class, keys) in &self.0 {
-            firsts.extend(keys.iter().take(2).filter(|key| class.has_expired(key.since_us(), now_us, default_ttl_us)));
+            candidates
+                .extend(keys.iter().take(2).filter(|key| class.has_expired(key.since_us(), now_us, default_ttl_us)));
         }
-        firsts.sort_unstable();
-        firsts.get(1).copied()
+        candidates.sort_unstable();
+        candidates.get(1).copied()
     }
 
     /// First expired key over all classes.
@@ -170,9 +171,9 @@ impl<K: Aged> TtlOrder<K> {
 }
 
 impl TtlOrder<AgeKey> {
-    /// Returns the numbers of the replicas whose key is from `seen_us` or earlier, if an entry from `seen_us` has
-    /// expired under their TTL.
-    pub(crate) fn expired_at(&self, seen_us: u64, now_us: u64, default_ttl_us: u64) -> Vec<u32> {
+    /// Returns the numbers of the replicas whose key is no newer than `seen_us`. Skips the TTL classes in which an
+    /// entry of that age hasn't expired.
+    pub(crate) fn replicas_with_expired(&self, seen_us: u64, now_us: u64, default_ttl_us: u64) -> Vec<u32> {
         let expired = self.0.iter().filter(|(class, _)| class.has_expired(seen_us, now_us, default_ttl_us));
         let keys = expired.flat_map(|(_, keys)| keys.iter().take_while(|key| key.last_seen_us <= seen_us));
         keys.map(|key| key.replica.number).collect()

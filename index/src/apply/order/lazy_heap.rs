@@ -2,7 +2,10 @@
 //!
 //! The heap is lazy: a refresh, which is the most frequent change, doesn't update it. Each slab has a *lower bound* for
 //! the rank of its first entry. Only when the bound reaches the top is the slab read, and the bound either raised or
-//! replaced by an *exact key*. The heap may contain duplicates and removed slabs until it is compacted.
+//! replaced by an *exact key*. An *item* is a bound or an exact key. The heap may contain duplicate items, and items of
+//! removed slabs, until it is compacted.
+//!
+//! A *slab* stores adjacent hashes, see [`crate::store`].
 
 use crate::block_hash::BlockHash;
 use crate::catalog::names::Partition;
@@ -42,7 +45,7 @@ fn coarse_rank(accesses: u32, seen_us: u64) -> u128 {
     (u128::from(accesses) << u64::BITS) | u128::from(seen_us)
 }
 
-/// Exact position of a slab: its first entry when it was last read.
+/// The first entry of a slab when it was last read, with all tie-breakers.
 struct ExactKey {
     rank: EvictionRank,
     slab: u32,
@@ -144,16 +147,16 @@ impl Default for LazyHeap {
 impl LazyHeap {
     /// Adds a slab that has no entry older than `seen_us`.
     pub(crate) fn push_by_age(&mut self, slab: u32, seen_us: u64) {
-        self.push(0, seen_us, slab);
+        self.push_bound(LowerBound::new(0, seen_us, slab));
     }
 
     /// Adds a slab with the lowest possible bound, so that it is read before the next eviction.
     pub(crate) fn push_unranked(&mut self, slab: u32) {
-        self.push(0, 0, slab);
+        self.push_by_age(slab, 0);
     }
 
-    fn push(&mut self, accesses: u32, seen_us: u64, slab: u32) {
-        let bound = Reverse(LowerBound::new(accesses, seen_us, slab));
+    fn push_bound(&mut self, bound: LowerBound) {
+        let bound = Reverse(bound);
         // A quota removes a prefix from one replica after the other, and each removal adds the same bound.
         if self.bounds.peek() == Some(&bound) {
             return;
@@ -191,14 +194,15 @@ impl LazyHeap {
                 continue;
             }
             let mut top = self.exact.peek_mut()?;
-            let slab = top.0.slab;
+            let Reverse(key) = &*top;
+            let slab = key.slab;
             let cached = last_read.take().filter(|entry| entry.slab == slab);
             let Some(entry) = cached.or_else(|| read_first(slab)) else {
                 PeekMut::pop(top);
                 self.shrink();
                 continue;
             };
-            if top.0.describes(&entry) {
+            if key.describes(&entry) {
                 drop(top);
                 return Some(HeapTop {
                     slab,
@@ -208,12 +212,13 @@ impl LazyHeap {
                 });
             }
             let first = &entry.first;
-            if coarse_rank(first.accesses, first.seen_us) > top.0.coarse_rank() {
+            let bound = LowerBound::new(first.accesses, first.seen_us, slab);
+            if bound.coarse_rank() > key.coarse_rank() {
                 // The slab may not be due for a long time, and a bound takes less memory than an exact key.
                 PeekMut::pop(top);
-                self.push(first.accesses, first.seen_us, slab);
+                self.push_bound(bound);
             } else {
-                top.0 = ExactKey::new(&entry);
+                *top = Reverse(ExactKey::new(&entry));
                 drop(top);
                 self.newest_exact_us = self.newest_exact_us.max(Some(first.seen_us));
                 last_read = Some(entry);
@@ -237,19 +242,21 @@ impl LazyHeap {
         }
     }
 
-    /// Reads the slab with the first lower bound. Raises the bound if its first entry is newer; otherwise replaces it
-    /// by an exact key and returns the entry.
+    /// Reads the slab with the first lower bound. Raises the bound if its first entry ranks later; otherwise replaces
+    /// it by an exact key and returns the entry.
     fn resolve_bound(&mut self, mut read_first: impl FnMut(u32) -> Option<SlabEntry>) -> Option<SlabEntry> {
         let mut top = self.bounds.peek_mut()?;
-        let slab = top.0.slab();
+        let Reverse(old_bound) = *top;
+        let slab = old_bound.slab();
         let Some(entry) = read_first(slab) else {
             PeekMut::pop(top);
             self.shrink();
             return None;
         };
         let first = &entry.first;
-        if coarse_rank(first.accesses, first.seen_us) > top.0.coarse_rank() {
-            top.0 = LowerBound::new(first.accesses, first.seen_us, slab);
+        let new_bound = LowerBound::new(first.accesses, first.seen_us, slab);
+        if new_bound.coarse_rank() > old_bound.coarse_rank() {
+            *top = Reverse(new_bound);
             return None;
         }
         PeekMut::pop(top);
@@ -294,8 +301,8 @@ impl LazyHeap {
             self.compaction_len.saturating_sub(slabs as usize * MAX_ITEMS_PER_SLAB).max(MIN_COMPACTION_LEN);
     }
 
-    /// Removes duplicate and outdated items if there are many. `read_first` returns the rank of a slab's first entry.
-    pub(crate) fn compact_if_due(&mut self, read_first: impl Fn(u32) -> Option<EvictionRank>) {
+    /// Removes duplicate and outdated items if there are many. `first_rank` returns the rank of a slab's first entry.
+    pub(crate) fn compact_if_due(&mut self, first_rank: impl Fn(u32) -> Option<EvictionRank>) {
         if self.bounds.len() + self.exact.len() <= self.compaction_len {
             return;
         }
@@ -304,7 +311,7 @@ impl LazyHeap {
         slabs.dedup();
         let mut bounds = Vec::with_capacity(slabs.len());
         for slab in slabs {
-            if let Some(rank) = read_first(slab) {
+            if let Some(rank) = first_rank(slab) {
                 bounds.push(Reverse(LowerBound::new(rank.accesses, rank.seen_us, slab)));
             }
         }
@@ -325,10 +332,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keeps_the_first_bound_once() {
+    fn repeating_the_top_bound_adds_no_item() {
         let mut heap = LazyHeap::default();
-        heap.push(0, 7, 4);
-        (0..100).for_each(|_| heap.push(0, 5, 3));
-        assert_eq!(heap.slabs().count(), 2);
+        heap.push_by_age(4, 7);
+        for _ in 0..100 {
+            heap.push_by_age(3, 5);
+        }
+        let mut slabs: Vec<u32> = heap.slabs().collect();
+        slabs.sort_unstable();
+        assert_eq!(slabs, [3, 4]);
     }
 }

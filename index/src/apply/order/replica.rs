@@ -3,6 +3,7 @@
 //!
 //! A replica's *first* entry is its next to be evicted. The orders across replicas hold a lower bound of that entry,
 //! the replica's *key*. A replica is *dirty* while its keys may be too high, until [`Index::sync_orders`] runs.
+//! The *age* key orders replicas for expiry, and the *victim* key for eviction at the *cap* on the size of the index.
 
 use crate::apply::Index;
 use crate::apply::open_chains::OpenChains;
@@ -20,7 +21,7 @@ pub(crate) struct ReplicaState {
     pub(crate) shared: Arc<Replica>,
     /// Hash of the names for digests.
     pub(crate) name_hash: NameHash,
-    /// Clear number if the replica was cleared. All its entries are dead then.
+    /// Place in the queue of replicas to purge, if the replica was cleared.
     pub(crate) clear_number: Option<u64>,
     /// True if lookups don't return the replica, see [`crate::apply::engines`].
     pub(crate) is_hidden: bool,
@@ -72,6 +73,11 @@ impl ReplicaState {
         }
     }
 
+    /// True if the replica was cleared, and its entries only wait to be purged.
+    pub(crate) fn is_cleared(&self) -> bool {
+        self.clear_number.is_some()
+    }
+
     /// Adds a slab to the orders of the replica's slabs. `oldest_us` is the time of its oldest entry there.
     pub(crate) fn add_slab(&mut self, slab: u32, oldest_us: u64) {
         self.by_age.push_by_age(slab, oldest_us);
@@ -104,9 +110,10 @@ impl ReplicaState {
     }
 
     /// True if an entry last seen at `seen_us` may precede the current keys.
-    fn may_precede(&self, seen_us: u64) -> bool {
-        let is_first = |key: Option<&AgeKey>| key.is_none_or(|key| seen_us <= key.last_seen_us);
-        is_first(self.order_keys.age.as_ref()) || is_first(self.order_keys.victim.as_ref().map(|key| &key.age))
+    fn may_precede_keys(&self, seen_us: u64) -> bool {
+        let OrderKeys { age, victim, .. } = &self.order_keys;
+        age.as_ref().is_none_or(|key| seen_us <= key.last_seen_us)
+            || victim.as_ref().is_none_or(|key| seen_us <= key.age.last_seen_us)
     }
 }
 
@@ -131,7 +138,7 @@ impl Index {
         let replica = &mut replicas[replica_number];
         let slot = replica.shared.domain_slot();
         let first_rank = |slab, rank_by| store.first_of(slab, slot, rank_by).map(|first| first.rank());
-        let mut has_stale_keys = false;
+        let mut becomes_dirty = false;
         if edit.merged > 0 {
             replica.by_age.slabs_merged(edit.merged);
             replica.by_age.compact_if_due(|slab| first_rank(slab, RankBy::Age));
@@ -139,16 +146,16 @@ impl Index {
         if replica.by_age.needs_bound(edit.oldest_us, seen_us) {
             replica.by_age.push_by_age(edit.slab, seen_us);
             replica.by_age.compact_if_due(|slab| first_rank(slab, RankBy::Age));
-            has_stale_keys = replica.may_precede(seen_us);
+            becomes_dirty = replica.may_precede_keys(seen_us);
         }
         // A refresh with a later time can only raise the rank of the slab.
         let may_lower_rank = edit.added > 0 || edit.newest_us.is_none_or(|newest_us| seen_us <= newest_us);
         if may_lower_rank && let Some(by_accesses) = &mut replica.by_accesses {
             by_accesses.push_unranked(edit.slab);
             by_accesses.compact_if_due(|slab| first_rank(slab, RankBy::Accesses));
-            has_stale_keys = true;
+            becomes_dirty = true;
         }
-        if has_stale_keys {
+        if becomes_dirty {
             self.mark_dirty(replica_number);
         }
     }
@@ -156,13 +163,13 @@ impl Index {
     /// Marks a replica whose first entries may have changed.
     pub(crate) fn mark_dirty(&mut self, replica_number: u32) {
         let replica = &mut self.replicas[replica_number];
-        if !replica.is_dirty && replica.clear_number.is_none() {
+        if !replica.is_dirty && !replica.is_cleared() {
             replica.is_dirty = true;
             self.orders.dirty.push(replica_number);
         }
     }
 
-    /// Returns the first entry of a replica. [`RankBy::Accesses`] requires an LFU tenant.
+    /// Returns the first entry of a replica. Only LFU tenants have a heap for [`RankBy::Accesses`].
     pub(crate) fn first_of_replica(&mut self, replica_number: u32, rank_by: RankBy) -> Option<HeapTop> {
         let Self { replicas, store, partitions, .. } = self;
         let replica = replicas.get_mut(replica_number)?;
@@ -178,11 +185,11 @@ impl Index {
         })
     }
 
-    /// Updates the keys of all marked replicas.
+    /// Updates the keys of all dirty replicas.
     pub(crate) fn sync_orders(&mut self) {
         while let Some(replica_number) = self.orders.dirty.pop() {
             // The number may have been reused for another replica. Updating that one does no harm.
-            if self.replicas.get(replica_number).is_some_and(|replica| replica.clear_number.is_none()) {
+            if self.replicas.get(replica_number).is_some_and(|replica| !replica.is_cleared()) {
                 self.replicas[replica_number].is_dirty = false;
                 self.update_age_key(replica_number);
                 self.update_victim_key(replica_number);

@@ -69,7 +69,7 @@ pub struct ReplicaSummary {
     pub last_event_us: u64,
 }
 
-/// Stats of a replica for the model with the latest liveness. On a tie, for the alphabetically first model.
+/// Stats of a replica for the model under which it was last heard of. The alphabetically first model wins a tie.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LatestStats {
     /// Model.
@@ -184,7 +184,7 @@ fn first_schemes(tables: &Tables) -> BTreeMap<DomainSlot, Arc<str>> {
     schemes
 }
 
-/// Number of replicas with entries or stats.
+/// Number of replicas with entries or stats, counted once for each model.
 pub(crate) fn replica_count(tables: &Tables) -> u64 {
     let is_replica =
         |item: &&NamedItem| matches!(item, NamedItem::Replica(replica) if !replica.domain.tenant.is_reserved);
@@ -195,6 +195,7 @@ pub(crate) fn replica_count(tables: &Tables) -> u64 {
 pub(crate) fn models(tables: &Tables) -> Vec<(Arc<str>, u64)> {
     let mut models = Vec::new();
     for item in tables.names.pin().values() {
+        // `domains` is 0 for a model that only the reserved tenant has.
         if let NamedItem::Model(model) = item
             && model.domains.get() > 0
         {
@@ -209,6 +210,7 @@ pub(crate) fn models(tables: &Tables) -> Vec<(Arc<str>, u64)> {
 pub(crate) fn summary(tables: &Tables, hash_seed: u64) -> IndexSummary {
     let mut builder = SummaryBuilder::default();
     builder.add_entries(tables, hash_seed);
+    builder.add_tenants_with_entries(tables);
     builder.add_logged_stats(tables);
     builder.add_heartbeats(tables);
     IndexSummary {
@@ -232,6 +234,9 @@ impl SummaryBuilder {
             row.entries += entries;
             row.last_event_us = row.last_event_us.max(newest_us);
         }
+    }
+
+    fn add_tenants_with_entries(&mut self, tables: &Tables) {
         for item in tables.names.pin().values() {
             if let NamedItem::Tenant(tenant) = item
                 && !tenant.is_reserved
@@ -301,7 +306,8 @@ fn entries_per_replica(tables: &Tables, hash_seed: u64) -> Vec<ReplicaEntries> {
     let slots_by_partition = slots_by_partition(tables, hash_seed);
     let mut by_replica = HashMap::with_hasher(SeededHash(hash_seed));
     for_each_span(&tables.store, |partition, span| {
-        let Some(replica) = slots_by_partition.get(&partition).and_then(|slots| slots.get_any(span.slot)) else {
+        let Some(replica) = slots_by_partition.get(&partition).and_then(|slots| slots.get_including_hidden(span.slot))
+        else {
             return;
         };
         let empty = || ReplicaEntries { replica: Arc::clone(replica), entries: 0, newest_us: 0 };
@@ -309,7 +315,7 @@ fn entries_per_replica(tables: &Tables, hash_seed: u64) -> Vec<ReplicaEntries> {
         totals.entries += u64::from(span.len());
         totals.newest_us = totals.newest_us.max(span.seen_us);
     });
-    // The entries of a registered engine have no time of their own, so its last report counts.
+    // A registered engine's entries store a period instead of an exact time, so use the time of its last report.
     let engines = tables.engines.load();
     for totals in by_replica.values_mut().filter(|totals| period::is_registered(totals.newest_us)) {
         totals.newest_us = engines.get(&totals.replica.id()).map_or(0, |engine| engine.state.load().last_report_us);

@@ -28,7 +28,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             match resolved.keys {
                 // The hashes of the request are the same for all block sizes.
                 LookupKeys::Chain { hashes, .. } => return self.depths_in(hashes, &names),
-                LookupKeys::Blocks { hashes, .. } => depths.extend(self.depths_in(hashes, &names)),
+                LookupKeys::ComputedChain { hashes, .. } => depths.extend(self.depths_in(hashes, &names)),
                 LookupKeys::Exact(_) => break,
             }
         }

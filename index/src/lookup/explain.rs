@@ -8,12 +8,12 @@ use crate::lookup::config::LookupRules;
 use crate::lookup::explanation::{Explanation, InputKind, LookupInput, ReplicaDepth, ReplicaMatch, RunEnd};
 use crate::lookup::match_rule::of_slot;
 use crate::lookup::reason::Gate;
-use crate::lookup::request::{LookupRequest, Prompt};
+use crate::lookup::request::{LookupAnswer, LookupRequest, Prompt};
 use crate::lookup::resolve::{LookupKeys, salt_root};
 use crate::lookup::scope_cache::resolve_names;
 use crate::lookup::scoring::{self, Freshness};
 use crate::lookup::scratch::LookupScratch;
-use crate::lookup::search::{PartitionProbe, Query, Search, Steps};
+use crate::lookup::search::{PartitionProbe, Query, Search, Trace};
 use crate::lookup::weight_rule::WeightRule;
 use crate::rows::PartitionName;
 use crate::store::chain_lookup::{self, ChainProbe, Match};
@@ -33,88 +33,90 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     /// Runs the lookup and explains it.
     pub(crate) fn explain(&self) -> Explanation {
         let rules = LookupRules::of(self.settings.policy(self.request.tenant), self.config);
+        // A replica has a gap if it holds a block beyond the end of its match.
         let mut gaps = self.depths();
         gaps.retain(ReplicaDepth::has_gap);
         gaps.sort_by_key(|gap| std::cmp::Reverse(gap.deepest_block));
         gaps.truncate(MAX_LISTED);
-        self.answer_with_steps(&mut LookupScratch::default(), |answer, steps| {
-            let answer = answer.to_owned();
-            let gate = answer.gate;
-            let names = resolve_names(self.tables, self.request);
-            let mut explanation = Explanation {
-                answer,
-                input: None,
-                minimum_prefix_tokens: rules.minimum_prefix_tokens.unwrap_or(0),
-                minimum_matched_tokens: rules.minimum_matched_tokens.max(0),
-                routing_floor_score: rules.routing_floor_score,
-                ttl_us: self.settings.ttl_us(self.request.tenant),
-                serving_replicas: 0,
-                replicas: Vec::new(),
-                known_names: gate.map_or_else(Vec::new, |gate| known_names(self.tables, self.request, gate)),
-                known_elsewhere: Vec::new(),
-                registered_block_tokens: self.registered_block_size(),
-                reported_block_tokens: names.and_then(|names| names.scope.most_common_block_size()),
-                matching_block_tokens: None,
-                gaps,
-            };
-            if let Some(steps) = steps {
-                self.explain_search(steps, &rules, &mut explanation);
+        self.answer_with_trace(&mut LookupScratch::default(), |answer, trace| {
+            let mut explanation = self.explain_answer(answer.to_owned(), &rules, gaps);
+            if let Some(trace) = trace {
+                self.explain_search(trace, &rules, &mut explanation);
             }
             explanation
         })
     }
 
+    /// Returns the parts of the explanation that exist for every lookup.
+    fn explain_answer(&self, answer: LookupAnswer, rules: &LookupRules, gaps: Vec<ReplicaDepth>) -> Explanation {
+        let gate = answer.gate;
+        let names = resolve_names(self.tables, self.request);
+        Explanation {
+            answer,
+            input: None,
+            minimum_prefix_tokens: rules.minimum_prefix_tokens.unwrap_or(0),
+            minimum_matched_tokens: rules.minimum_matched_tokens.max(0),
+            routing_floor_score: rules.routing_floor_score,
+            ttl_us: self.settings.ttl_us(self.request.tenant),
+            serving_replicas: 0,
+            replicas: Vec::new(),
+            known_names: gate.map_or_else(Vec::new, |gate| known_names(self.tables, self.request, gate)),
+            known_elsewhere: Vec::new(),
+            registered_block_tokens: self.registered_block_size(),
+            reported_block_tokens: names.and_then(|names| names.scope.most_common_block_size()),
+            matching_block_tokens: None,
+            gaps,
+        }
+    }
+
     /// Adds the parts of the explanation that exist only if the index was searched.
-    fn explain_search(&self, steps: &Steps<'_, '_, B>, rules: &LookupRules, explanation: &mut Explanation) {
-        let keys = &steps.query.resolved.keys;
+    fn explain_search(&self, trace: &Trace<'_, '_, B>, rules: &LookupRules, explanation: &mut Explanation) {
+        let keys = &trace.query.resolved.keys;
         let gate = explanation.answer.gate;
         explanation.input = Some(input(keys, self.request));
-        explanation.serving_replicas = steps.query.names.map_or(0, |names| names.scope.serving_count.get());
-        explanation.replicas = self.replica_matches(steps, rules, gate);
+        explanation.serving_replicas = trace.query.names.map_or(0, |names| names.scope.serving_count.get());
+        explanation.replicas = self.replica_matches(trace, rules, gate);
         if matches!(gate, Some(Gate::NoMatch | Gate::UnknownAdapter | Gate::UnknownHashScheme)) {
             if let Some(first) = keys.first() {
                 explanation.known_elsewhere = known_elsewhere(self.tables, self.request, first);
             }
-            explanation.matching_block_tokens = self.matching_block_tokens(steps.query);
+            explanation.matching_block_tokens = self.matching_block_tokens(trace.query);
         }
     }
 
-    /// Explains the match of each replica. `gate` is the one that refused the whole lookup.
-    fn replica_matches(&self, steps: &Steps<'_, '_, B>, rules: &LookupRules, gate: Option<Gate>) -> Vec<ReplicaMatch> {
-        let Some(names) = steps.query.names else { return Vec::new() };
-        let Some(PartitionProbe { probe, freshness }) = steps.query.partition else { return Vec::new() };
-        let keys = &steps.query.resolved.keys;
-        let slots = steps.query.slots;
-        let weights = WeightRule::new(rules, keys, names, steps.ranking);
+    /// Explains the match of each replica. `lookup_gate` applies to the replicas that have no gate of their own.
+    fn replica_matches(
+        &self,
+        trace: &Trace<'_, '_, B>,
+        rules: &LookupRules,
+        lookup_gate: Option<Gate>,
+    ) -> Vec<ReplicaMatch> {
+        let Some(names) = trace.query.names else { return Vec::new() };
+        let Some(PartitionProbe { probe, freshness }) = trace.query.partition else { return Vec::new() };
+        let keys = &trace.query.resolved.keys;
+        let slots = trace.query.slots;
+        let weights = WeightRule::new(rules, keys, names, trace.ranking);
         let including_expired = ChainProbe { oldest_us: 0, ..*probe };
         let mut holders =
             BlockHolders { tables: self.tables, probe: including_expired, keys, by_block: BTreeMap::new() };
 
-        // A replica whose first block has expired is listed with an empty match.
-        let mut matches = steps.ranking.matches.clone();
-        for holder in holders.of_block(0) {
-            let has_expired = freshness.expired_us(holder.seen_us).is_some();
-            if has_expired && of_slot(&steps.ranking.matches, holder.slot).is_none() {
-                matches.push(Match { depth: 0, tokens: 0, ..*holder });
-            }
-        }
-
+        let matches = holders.with_expired(&trace.ranking.matches, freshness);
         let mut replicas = Vec::new();
         for found in &matches {
-            let Some(replica) = slots.get_any(found.slot) else { continue };
-            let gate = replica_gate(found, slots, &weights).or(gate);
-            let power = weights.power(steps.ranking.count_at_least(found.tokens));
+            let Some(replica) = slots.get_including_hidden(found.slot) else { continue };
+            let gate = replica_gate(found, slots, &weights).or(lookup_gate);
+            let power = weights.weight(trace.ranking.count_at_least(found.tokens));
             replicas.push((found.slot, self.replica_match(found, replica, freshness, power, gate)));
         }
         replicas.sort_by(|(_, a), (_, b)| listing_order(a, b));
         replicas.truncate(MAX_REPLICAS);
 
         let mut shortest_first: Vec<_> = replicas.iter_mut().collect();
-        shortest_first.sort_by_key(|(_, found)| found.matched_blocks);
-        for (slot, found) in shortest_first {
-            holders.explain_end(*slot, found, freshness);
+        shortest_first.sort_by_key(|(_, replica)| replica.matched_blocks);
+        for (slot, replica) in shortest_first {
+            holders.explain_end(*slot, replica, freshness);
         }
-        replicas.into_iter().map(|(_, found)| found).collect()
+        replicas.into_iter().map(|(_, replica)| replica).collect()
     }
 
     /// Explains the match of one replica, apart from the fields that [`BlockHolders::explain_end`] sets.
@@ -146,9 +148,9 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         }
     }
 
-    /// Tokens per block with which the first block of the request's token ids matches.
+    /// Returns the smallest block size with which the first block of the request's token ids matches.
     fn matching_block_tokens(&self, query: &Query<'_, '_, B>) -> Option<u32> {
-        let LookupKeys::Blocks { .. } = query.resolved.keys else { return None };
+        let LookupKeys::ComputedChain { .. } = query.resolved.keys else { return None };
         let probe = query.partition?.probe;
         let tokens = match (self.request.token_ids, self.request.prompt) {
             ([], Prompt::Tokens(tokens)) => tokens,
@@ -156,12 +158,14 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         };
         let root = salt_root(self.request);
         let mut found = Vec::new();
-        let size = (1..=tokens.len().min(MAX_BLOCK_TOKENS)).find(|&size| {
-            let Some(hash) = fingerprint::chain_from(root, tokens, size).next() else { return false };
+        for size in 1..=tokens.len().min(MAX_BLOCK_TOKENS) {
+            let Some(hash) = fingerprint::chain_from(root, tokens, size).next() else { continue };
             probe.exact(&self.tables.store, &fingerprint::to_bytes(hash), &mut found);
-            !found.is_empty()
-        })?;
-        u32::try_from(size).ok()
+            if !found.is_empty() {
+                return u32::try_from(size).ok();
+            }
+        }
+        None
     }
 }
 
@@ -173,7 +177,7 @@ fn replica_gate(found: &Match, slots: &ReplicaSlots, weights: &WeightRule<'_>) -
         Some(Gate::InactiveReplica)
     } else if found.tokens <= 0 && weights.is_chain {
         Some(Gate::ZeroTokenCounts)
-    } else if !weights.admits(found.tokens) {
+    } else if !weights.is_long_enough(found.tokens) {
         Some(Gate::MinimumMatchedTokens)
     } else {
         None
@@ -182,7 +186,7 @@ fn replica_gate(found: &Match, slots: &ReplicaSlots, weights: &WeightRule<'_>) -
 
 /// Orders recommended replicas first and empty matches last, and otherwise by descending score and by name.
 fn listing_order(a: &ReplicaMatch, b: &ReplicaMatch) -> Ordering {
-    let group = |found: &ReplicaMatch| (found.gate.is_some(), found.matched_blocks == 0);
+    let group = |replica: &ReplicaMatch| (replica.gate.is_some(), replica.matched_blocks == 0);
     group(a).cmp(&group(b)).then(b.score.total_cmp(&a.score)).then_with(|| a.replica.cmp(&b.replica))
 }
 
@@ -193,7 +197,7 @@ fn input<B>(keys: &LookupKeys<'_, B>, request: &LookupRequest<'_, B>) -> LookupI
             let tokens = counts.iter().copied().fold(0, i32::saturating_add);
             LookupInput { kind: InputKind::BlockHashes, blocks: hashes.len(), tokens }
         }
-        LookupKeys::Blocks { hashes, block_tokens } => {
+        LookupKeys::ComputedChain { hashes, block_tokens } => {
             let blocks = i32::try_from(hashes.len()).unwrap_or(i32::MAX);
             LookupInput { kind: InputKind::TokenIds, blocks: hashes.len(), tokens: blocks.saturating_mul(block_tokens) }
         }
@@ -236,18 +240,30 @@ impl<B: AsRef<[u8]>> BlockHolders<'_, '_, B> {
         of_slot(self.of_block(block), slot)
     }
 
+    /// Returns `matches`, followed by an empty match for each other replica whose first block has expired.
+    fn with_expired(&mut self, matches: &[Match], freshness: &Freshness) -> Vec<Match> {
+        let mut all = matches.to_vec();
+        for holder in self.of_block(0) {
+            let has_expired = freshness.time_since_expiry_us(holder.seen_us).is_some();
+            if has_expired && of_slot(matches, holder.slot).is_none() {
+                all.push(Match { depth: 0, tokens: 0, ..*holder });
+            }
+        }
+        all
+    }
+
     /// Sets the `reported_tokens`, `next_hash` and `end` of a replica's match. Call it for the shortest matches first.
-    fn explain_end(&mut self, slot: u32, found: &mut ReplicaMatch, freshness: &Freshness) {
-        let next = found.matched_blocks as usize;
+    fn explain_end(&mut self, slot: u32, replica: &mut ReplicaMatch, freshness: &Freshness) {
+        let next = replica.matched_blocks as usize;
         // Bound the cache: later calls need no earlier blocks.
         self.by_block = self.by_block.split_off(&next.saturating_sub(1));
         let last = next.checked_sub(1).and_then(|last| self.entry(last, slot));
-        found.reported_tokens = last.map_or(0, |last| last.tokens);
+        replica.reported_tokens = last.map_or(0, |last| last.tokens);
         let Some(hash) = self.keys.get(next) else { return };
-        found.next_hash = hash.to_vec();
-        found.end = match self.entry(next, slot) {
+        replica.next_hash = hash.to_vec();
+        replica.end = match self.entry(next, slot) {
             None => RunEnd::Missing,
-            Some(entry) => freshness.expired_us(entry.seen_us).map_or(RunEnd::Stopped, RunEnd::Expired),
+            Some(entry) => freshness.time_since_expiry_us(entry.seen_us).map_or(RunEnd::Stopped, RunEnd::Expired),
         };
     }
 }
@@ -270,17 +286,21 @@ fn known_names<B>(tables: &Tables, request: &LookupRequest<'_, B>, gate: Gate) -
     };
     let Some((kind, parent)) = siblings else { return Vec::new() };
     let of_parent = tables.names.iter(&guard).filter(|(key, _)| key.kind == kind && key.parent == parent);
-    let in_use = of_parent.filter(|(_, item)| match item {
-        NamedItem::Tenant(tenant) => !tenant.is_reserved && tenant.entries.get() > 0,
-        NamedItem::Domain(domain, _) => domain.entries.get() > 0,
-        NamedItem::Scope(scope) => scope.entries.get() > 0,
-        // Only partitions remain, which are listed whenever they exist.
-        _ => true,
-    });
+    let in_use = of_parent.filter(|(_, item)| is_in_use(item));
     let mut names: Vec<Arc<str>> = in_use.map(|(key, _)| Arc::clone(&key.name)).collect();
     names.sort_unstable();
     names.truncate(MAX_LISTED);
     names
+}
+
+/// True if the name of `item` may be suggested to a caller.
+fn is_in_use(item: &NamedItem) -> bool {
+    match item {
+        NamedItem::Tenant(tenant) => !tenant.is_reserved && tenant.entries.get() > 0,
+        NamedItem::Domain(domain, _) => domain.entries.get() > 0,
+        NamedItem::Scope(scope) => scope.entries.get() > 0,
+        NamedItem::Partition(_) | NamedItem::Model(_) | NamedItem::Replica(_) => true,
+    }
 }
 
 /// Returns the other hash schemes and adapters of the request's model that contain `hash`.

@@ -1,6 +1,9 @@
 //! Explanation of a lookup as plain values. [`crate::lookup::explain`] creates it.
 //!
 //! The fields are copied to the admin API, so some use protobuf's 0 or empty value for "none".
+//!
+//! A *scope* is a tenant, model and hash scheme, and a *partition* is one adapter in a scope. A *run* is the leading
+//! blocks of a chain that one replica holds. A [`Gate`] is a condition for PREFIX_MATCH.
 
 use crate::lookup::reason::Gate;
 use crate::lookup::request::LookupAnswer;
@@ -94,7 +97,7 @@ pub struct ReplicaMatch {
     pub matched_tokens: i32,
     /// Tokens up to the end of these blocks according to the replica.
     pub reported_tokens: i32,
-    /// Why the match ends.
+    /// Why the replica's run ends.
     pub end: RunEnd,
     /// Hash of the next block; empty if there is none.
     pub next_hash: Vec<u8>,

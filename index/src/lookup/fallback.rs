@@ -1,5 +1,8 @@
 //! Answers to lookups without a prefix match: the replicas with a good hit rate (TENANT_HOT), or one that is chosen by
 //! the hash of the prompt (AFFINITY_HINT).
+//!
+//! A *scope* is a tenant, model and hash scheme. A replica *serves* a scope if it has entries in it. A registered
+//! engine that isn't active is *hidden* from lookups.
 
 use crate::catalog::engines::SharedEngine;
 use crate::catalog::names::{Replica, Scope};
@@ -57,7 +60,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         }
         let seed = match resolved.keys {
             LookupKeys::Chain { hashes, .. } => Seed::of_chain(hashes.iter().map(AsRef::as_ref)),
-            LookupKeys::Blocks { hashes, .. } => Seed::of_chain(hashes.iter().map(AsRef::as_ref)),
+            LookupKeys::ComputedChain { hashes, .. } => Seed::of_chain(hashes.iter().map(AsRef::as_ref)),
             LookupKeys::Exact(hash) => Seed::of_hash(hash),
         }?;
         candidate_at(seed.pick(candidate_count)?, serving, &empty).map(ReplicaScore::unmatched)

@@ -1,5 +1,5 @@
 //! Heartbeats of registered engines, which reach a node outside the log. Lookups and aggregates show them, but applying
-//! never reads them, and neither the digest nor a snapshot has them.
+//! the log never reads them, and neither the digest nor a snapshot has them.
 
 use crate::catalog::tables::Tables;
 use crate::delta::Heartbeat;
@@ -18,12 +18,13 @@ pub struct NotRegistered;
 /// the next one repairs.
 pub(crate) fn record(tables: &Tables, id: &ReplicaId, heartbeat: Heartbeat) -> Result<(), NotRegistered> {
     let engines = tables.engines.load();
-    let entry = engines.get(id).filter(|entry| entry.engine.epoch == heartbeat.epoch).ok_or(NotRegistered)?;
-    if entry.heartbeat.load().as_ref().is_some_and(|known| known.at_us > heartbeat.at_us) {
+    let registered =
+        engines.get(id).filter(|registered| registered.engine.epoch == heartbeat.epoch).ok_or(NotRegistered)?;
+    if registered.heartbeat.load().as_ref().is_some_and(|known| known.at_us > heartbeat.at_us) {
         return Ok(());
     }
     let heartbeat = Arc::new(heartbeat);
-    entry.heartbeat.store(Some(Arc::clone(&heartbeat)));
+    registered.heartbeat.store(Some(Arc::clone(&heartbeat)));
     // Pairs with the load in `View::heartbeat_count`: a reader that sees the new count also sees the store above.
     tables.heartbeat_count.fetch_add(1, Ordering::Release);
 
@@ -43,8 +44,8 @@ pub(crate) fn record(tables: &Tables, id: &ReplicaId, heartbeat: Heartbeat) -> R
 /// with `epoch`, is active, and has reported before.
 pub(crate) fn needs_report(tables: &Tables, id: &ReplicaId, epoch: u64) -> bool {
     let engines = tables.engines.load();
-    let Some(entry) = engines.get(id) else { return true };
-    let state = entry.state.load();
+    let Some(registered) = engines.get(id) else { return true };
+    let state = registered.state.load();
     let is_first_report = state.sequence == 0;
-    entry.engine.epoch != epoch || state.status != EngineStatus::Active || is_first_report
+    registered.engine.epoch != epoch || state.status != EngineStatus::Active || is_first_report
 }

@@ -1,4 +1,6 @@
 //! The rules for how much of a chain a replica matches.
+//!
+//! The *depth* of a match is its length in blocks. A *slot* is a replica's number in the store.
 
 use crate::period;
 use crate::store::SharedStore;
@@ -28,14 +30,14 @@ impl MatchRule {
         matches: &mut Vec<Match>,
         is_interrupted: &dyn Fn() -> bool,
     ) -> u32 {
-        let limit = || WorkLimit::new(is_interrupted);
+        let new_limit = || WorkLimit::new(is_interrupted);
         match self {
-            Self::LeadingRun => probe.chain(store, hashes, matches, &mut limit()),
+            Self::LeadingRun => probe.chain(store, hashes, matches, &mut new_limit()),
             Self::DeepestBlock => {
-                probe.deepest(store, hashes, matches, &mut limit());
+                probe.deepest(store, hashes, matches, &mut new_limit());
                 if matches.iter().any(is_registered) {
                     let mut runs = Vec::new();
-                    probe.chain(store, hashes, &mut runs, &mut limit());
+                    probe.chain(store, hashes, &mut runs, &mut new_limit());
                     replace_registered(matches, &runs);
                 }
                 matches.iter().map(|found| found.depth).max().unwrap_or(0)

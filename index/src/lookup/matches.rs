@@ -22,7 +22,7 @@ const COLD_TIERS: [i32; 2] = [2, 3];
 /// The replicas that hold the first blocks of a chain.
 #[derive(Copy, Clone)]
 pub struct Holders<'a> {
-    /// Ascending by slot.
+    /// Ascending by slot, the replica's number in the store.
     matches: &'a [Match],
     slots: &'a ReplicaSlots,
 }
@@ -39,7 +39,7 @@ pub struct HeldBlocks {
 impl<'a> Holders<'a> {
     /// All replicas with their blocks, in any order.
     pub fn iter(self) -> impl Iterator<Item = (&'a Arc<str>, HeldBlocks)> {
-        self.matches.iter().filter_map(|found| Some((&self.slots.get(found.slot)?.name, held(found))))
+        self.matches.iter().filter_map(|found| Some((&self.slots.get(found.slot)?.name, held_blocks(found))))
     }
 
     /// The blocks of one replica. Takes logarithmic time.
@@ -50,11 +50,11 @@ impl<'a> Holders<'a> {
         let sorted = self.slots.sorted();
         let order = sorted.binary_search_by(|other| (*other.name).cmp(replica)).ok()?;
         let found = of_slot(self.matches, sorted[order].replica.slot)?;
-        Some(held(&found))
+        Some(held_blocks(&found))
     }
 }
 
-fn held(found: &Match) -> HeldBlocks {
+fn held_blocks(found: &Match) -> HeldBlocks {
     HeldBlocks { blocks: found.depth, tier: span::reported_tier(found.coldness) }
 }
 
@@ -84,7 +84,8 @@ pub(crate) fn is_demotion(tables: &Tables, update: &Update, now_us: u64, scratch
     true
 }
 
-/// Calls `on_result` with the replicas that hold the first blocks of the request's chain, or else its single hash.
+/// Calls `on_result` with the replicas that hold the first blocks of the request's chain. A request without a chain is
+/// matched by its `prefix_hash`.
 pub(crate) fn find<B: AsRef<[u8]>, R>(
     tables: &Tables,
     request: &LookupRequest<'_, B>,
@@ -96,22 +97,22 @@ pub(crate) fn find<B: AsRef<[u8]>, R>(
     let matches = &mut ranking.matches;
     let hashes = request.block_hashes;
     chain_lookup::prefetch_first_hashes(hashes);
-    let first = hashes.first().map_or(request.prefix_hash, AsRef::as_ref);
+    let first_hash = hashes.first().map_or(request.prefix_hash, AsRef::as_ref);
     let no_holders = Holders { matches: &[], slots: &NO_SLOTS };
-    if first.is_empty() || request.tenant == RESERVED_TENANT {
+    if first_hash.is_empty() || request.tenant == RESERVED_TENANT {
         return on_result(no_holders);
     }
     let Some(names) = scope_cache.find(tables, request) else { return on_result(no_holders) };
     let Some(partition) = &names.partition else { return on_result(no_holders) };
     let freshness = Freshness::new(now_us, tables.settings.load().ttl_us(request.tenant));
     let probe = ChainProbe { domain: names.domain.id, partition: partition.id, oldest_us: freshness.oldest_us() };
-    probe.prefetch(&tables.store, first);
+    probe.prefetch(&tables.store, first_hash);
     // Pin before loading the replica slots: then none of them is reused for another replica meanwhile.
     let _pin = tables.store.readers.pin(*reader_slot_hint);
     chain_lookup::prefetch_later_hashes(hashes);
     let slots = names.directory.slots.load();
     if hashes.is_empty() {
-        probe.exact(&tables.store, first, matches);
+        probe.exact(&tables.store, first_hash, matches);
     } else {
         let never_interrupted = || false;
         probe.chain(&tables.store, hashes, matches, &mut WorkLimit::new(&never_interrupted));

@@ -1,8 +1,8 @@
 //! Ranks the matches of one lookup: best score first, equal scores by replica id.
 //!
-//! A score depends on how many replicas match at least as many tokens. Usually most replicas hold the same short
-//! prefix, such as a system prompt, and a few hold more. So the shortest matches are only counted, and only the longer
-//! ones are sorted by length.
+//! One factor of a score, the *weight*, depends on how many replicas match at least as many tokens. Usually most
+//! replicas hold the same short prefix, such as a system prompt, and a few hold more. So the shortest matches are only
+//! counted, and only the longer ones are sorted by length.
 //!
 //! A replica's *order* is its position among the sorted replica ids. Its *slot* is its number in the store.
 
@@ -62,7 +62,7 @@ impl Ranking {
         let mut left_out = 0;
         // Each round adds a stretch of shortest matches, and then handles the match that ended the stretch.
         loop {
-            at = add_equal_matches(matches, at, self.shortest_tokens, orders, positions, shortest);
+            at = add_shortest_matches(matches, at, self.shortest_tokens, orders, positions, shortest);
             let Some(&Match { slot, tokens, .. }) = matches.get(at) else { break };
             if let Some(order) = order_of(orders, slot)
                 && tokens > self.shortest_tokens
@@ -134,8 +134,8 @@ impl Ranking {
         }
     }
 
-    /// Best score.
-    pub(crate) fn best(&self) -> Option<f32> {
+    /// Returns `None` if no match was ranked.
+    pub(crate) fn best_score(&self) -> Option<f32> {
         self.sort_keys.first().map(|key| key.score())
     }
 
@@ -148,27 +148,30 @@ impl Ranking {
     }
 }
 
-/// Returns `None` if the slot's replica is newer than `orders`, or is cleared or hidden, which `orders` marks with a
-/// value out of range.
+/// Returns the order of the replica in a slot. A replica has none if it was added after `orders` was built, or if it is
+/// cleared or hidden, which `orders` marks with a value out of range.
 #[inline]
 fn order_of(orders: &[u32], slot: u32) -> Option<u32> {
     orders.get(slot as usize).copied().filter(|&order| (order as usize) < orders.len())
 }
 
-/// Adds the matches from position `first` on to a set, as long as they have `tokens` tokens and a replica order.
+/// Adds the matches from position `first` on to a set, as long as they have `shortest_tokens` and a replica order.
 /// Returns the position after them. Not inlined, so that the loop's variables stay in registers.
 #[inline(never)]
-fn add_equal_matches(
+fn add_shortest_matches(
     matches: &[Match],
     first: usize,
-    tokens: i32,
+    shortest_tokens: i32,
     orders: &[u32],
     positions: &mut [u32],
     set: &mut ReplicaSet,
 ) -> usize {
     let mut at = first;
     set.extend(matches[first..].iter().map_while(|found| {
-        let order = *orders.get(found.slot as usize).filter(|_| found.tokens == tokens)?;
+        let order = *orders.get(found.slot as usize)?;
+        if found.tokens != shortest_tokens {
+            return None;
+        }
         // `positions` is as long as `orders`, so this bounds check replaces the test in `order_of`.
         *positions.get_mut(order as usize)? = at as u32;
         at += 1;
@@ -180,15 +183,53 @@ fn add_equal_matches(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::lookup::scoring::sortable;
     use crate::tests::TestRng;
+    use std::collections::BTreeMap;
+
+    const NO_ORDER: u32 = u32::MAX;
 
     /// Random replica orders, with some empty slots.
     fn random_orders(rng: &mut TestRng, replicas: u32) -> Vec<u32> {
-        let mut orders: Vec<u32> = (0..replicas).chain([u32::MAX; 2]).collect();
+        let mut orders: Vec<u32> = (0..replicas).chain([NO_ORDER; 2]).collect();
         for at in (1..orders.len()).rev() {
             orders.swap(at, rng.below(at as u64 + 1) as usize);
         }
         orders
+    }
+
+    /// Random matches for most slots. One in `rarity` has a random depth, and the others have one block.
+    fn random_matches(rng: &mut TestRng, slots: u32, rarity: u64) -> Vec<Match> {
+        let mut matches = Vec::new();
+        for slot in 0..slots {
+            let depth = if rng.one_in(rarity) { rng.below(12) as u32 } else { 1 };
+            let seen_us = rng.below(6);
+            if !rng.one_in(4) {
+                matches.push(Match { slot, coldness: slot, tokens: 0, depth, seen_us });
+            }
+        }
+        matches
+    }
+
+    fn tokens_of(found: &Match) -> i32 {
+        found.depth as i32 * 16
+    }
+
+    /// Scores are negative, 0 or positive, and many are equal.
+    fn score_of(found: &Match, _order: u32, weight: f32) -> f32 {
+        sortable((found.seen_us as f32 - 1.0) * weight)
+    }
+
+    /// The matches that have tokens and a replica, by replica order.
+    fn countable_matches(matches: &[Match], orders: &[u32]) -> BTreeMap<u32, Match> {
+        let mut by_order = BTreeMap::new();
+        for found in matches {
+            let order = orders.get(found.slot as usize).copied().unwrap_or(NO_ORDER);
+            if order != NO_ORDER && found.depth > 0 {
+                by_order.insert(order, Match { tokens: tokens_of(found), ..*found });
+            }
+        }
+        by_order
     }
 
     #[test]
@@ -196,40 +237,38 @@ mod tests {
         let mut rng = TestRng(47);
         let mut ranking = Ranking::default();
         for round in 0..600 {
-            let replicas = 1 + rng.below([4, 20, 65, 900][round % 4]) as u32;
+            // The rounds cycle through all combinations of these three parameters.
+            let max_replicas = [4, 20, 65, 900][round % 4];
+            let rarity = [1, 5, 1_000][round / 4 % 3];
+            let one_block_weight = [None, Some(0.0), Some(0.5)][round / 12 % 3];
+
+            let replicas = 1 + rng.below(max_replicas) as u32;
             let orders = random_orders(&mut rng, replicas);
-            let mut matches = Vec::new();
-            for slot in 0..replicas + 4 {
-                let depth = if rng.one_in([1, 5, 1_000][round / 4 % 3]) { rng.below(12) as u32 } else { 1 };
-                let found = Match { slot, coldness: slot, tokens: 0, depth, seen_us: rng.below(6) };
-                matches.extend((!rng.one_in(4)).then_some(found));
-            }
-            let tokens_of = |found: &Match| found.depth as i32 * 16;
-            let weight_of = |tokens, at_least| match tokens {
-                16 => [None, Some(0.0), Some(0.5)][round / 12 % 3],
+            // Two slots are beyond the end of `orders`.
+            let matches = random_matches(&mut rng, orders.len() as u32 + 2, rarity);
+            let weight_of = |tokens: i32, at_least: usize| match tokens {
+                16 => one_block_weight,
                 32 => None,
                 _ => Some(1.0 / at_least as f32),
             };
-            // Scores are negative, 0 or positive, and many are equal.
-            let score_of = |found: &Match, _, weight| (found.seen_us as f32 - 1.0) * weight + 0.0;
             ranking.matches.clone_from(&matches);
             ranking.group(&orders, 1, tokens_of);
             ranking.rank(weight_of, score_of);
 
-            let with_order = |found: &Match| {
-                let order = *orders.get(found.slot as usize).filter(|&&order| order < replicas)?;
-                (found.depth > 0).then(|| (order, Match { tokens: tokens_of(found), ..*found }))
-            };
-            let counted: Vec<(u32, Match)> = matches.iter().filter_map(with_order).collect();
-            let at_least = |tokens| counted.iter().filter(|(_, found)| found.tokens >= tokens).count();
+            let countable = countable_matches(&matches, &orders);
+            let at_least = |tokens: i32| countable.values().filter(|found| found.tokens >= tokens).count();
             for tokens in (0..200).step_by(8) {
                 assert_eq!(ranking.count_at_least(tokens), at_least(tokens), "round {round}, {tokens} tokens");
             }
-            let with_score = |&(order, found): &(u32, Match)| {
-                Some((score_of(&found, order, weight_of(found.tokens, at_least(found.tokens))?), order, found))
-            };
-            let mut expected: Vec<_> = counted.iter().filter_map(with_score).collect();
-            expected.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
+
+            let mut expected = Vec::new();
+            for (&order, found) in &countable {
+                if let Some(weight) = weight_of(found.tokens, at_least(found.tokens)) {
+                    expected.push((score_of(found, order, weight), order, *found));
+                }
+            }
+            // The sort is stable, so equal scores stay in replica order.
+            expected.sort_by(|(score, ..), (other_score, ..)| other_score.total_cmp(score));
             let ranked: Vec<_> = ranking.iter().map(|(key, found)| (key.score(), key.order(), *found)).collect();
             assert_eq!(ranked, expected, "round {round}");
         }

@@ -29,7 +29,7 @@ pub(crate) enum LookupKeys<'a, B> {
     /// Chain of block hashes from the request.
     Chain { hashes: &'a [B], counts: &'a [i32] },
     /// Chain of block hashes computed from tokens. All blocks have the same number of tokens.
-    Blocks { hashes: &'a [[u8; 8]], block_tokens: i32 },
+    ComputedChain { hashes: &'a [[u8; 8]], block_tokens: i32 },
     /// Single hash. It is empty for a request without input, which matches nothing but can still get TENANT_HOT.
     Exact(&'a [u8]),
 }
@@ -45,7 +45,7 @@ impl<B: AsRef<[u8]>> LookupKeys<'_, B> {
     pub(crate) fn get(&self, block: usize) -> Option<&[u8]> {
         match self {
             LookupKeys::Chain { hashes, .. } => hashes.get(block).map(AsRef::as_ref),
-            LookupKeys::Blocks { hashes, .. } => hashes.get(block).map(<[u8; 8]>::as_slice),
+            LookupKeys::ComputedChain { hashes, .. } => hashes.get(block).map(<[u8; 8]>::as_slice),
             LookupKeys::Exact(hash) => (block == 0).then_some(*hash),
         }
     }
@@ -70,7 +70,7 @@ enum KeySource<'a> {
     Nothing,
 }
 
-fn source<'a, B>(request: &LookupRequest<'a, B>, rules: &LookupRules) -> KeySource<'a> {
+fn key_source<'a, B>(request: &LookupRequest<'a, B>, rules: &LookupRules) -> KeySource<'a> {
     if rules.strategy.enable_chain_matching && has_chain_fields(request) {
         return KeySource::Chain;
     }
@@ -88,13 +88,13 @@ fn source<'a, B>(request: &LookupRequest<'a, B>, rules: &LookupRules) -> KeySour
 /// True if the keys are taken from the prompt text, which is not tokenized yet.
 pub(crate) fn needs_prompt_tokens<B>(request: &LookupRequest<'_, B>, rules: &LookupRules) -> bool {
     let is_refused = rules.strategy.require_chain && !has_valid_chain(request);
-    !is_refused && matches!(source(request, rules), KeySource::Untokenized)
+    !is_refused && matches!(key_source(request, rules), KeySource::Untokenized)
 }
 
 /// True if the keys are hashes of the request's tokens, and so depend on a block size.
 #[inline]
 pub(crate) fn needs_block_size<B>(request: &LookupRequest<'_, B>, rules: &LookupRules) -> bool {
-    matches!(source(request, rules), KeySource::Tokens(_))
+    matches!(key_source(request, rules), KeySource::Tokens(_))
 }
 
 /// Determines the keys to look up, or the gate that refuses the request before the index is read.
@@ -109,14 +109,14 @@ pub(crate) fn resolve<'a, B>(
     if rules.strategy.require_chain && !has_valid_chain(request) {
         return Err(Gate::ChainRequired);
     }
-    let resolved = match source(request, rules) {
+    let resolved = match key_source(request, rules) {
         KeySource::Chain if !has_valid_chain(request) => return Err(Gate::ChainLengths),
         KeySource::Chain => {
             let counts = request.block_token_counts;
             let keys = LookupKeys::Chain { hashes: request.block_hashes, counts };
             ResolvedKeys::new(keys, rules, || counts.iter().copied().fold(0, i32::saturating_add))
         }
-        KeySource::Tokens(tokens) => from_tokens(tokens, salt_root(request), rules, block_size, fingerprints)?,
+        KeySource::Tokens(tokens) => resolve_tokens(tokens, salt_root(request), rules, block_size, fingerprints)?,
         KeySource::Untokenized => return Err(Gate::Untokenized),
         // Chain matching is disabled, and the request has nothing but a chain.
         KeySource::Nothing if has_chain_fields(request) => return Err(Gate::ChainMatchingOff),
@@ -137,7 +137,7 @@ pub(crate) fn salt_root<B>(request: &LookupRequest<'_, B>) -> Option<u64> {
 
 /// Hashes the full blocks of `tokens`. Without chain matching, only the last hash is used.
 /// Fails if there is no full block, or more than [`limits::MAX_LOOKUP_TOKENS`].
-fn from_tokens<'a, B>(
+fn resolve_tokens<'a, B>(
     tokens: &[u32],
     root: Option<u64>,
     rules: &LookupRules,
@@ -149,18 +149,17 @@ fn from_tokens<'a, B>(
     }
     let block_size = block_size.max(1);
     fingerprints.clear();
-    let block_len = usize::try_from(block_size).unwrap_or(usize::MAX);
-    let hashes = fingerprint::chain_from(root, tokens, block_len).map(fingerprint::to_bytes);
+    let hashes = fingerprint::chain_from(root, tokens, block_size as usize).map(fingerprint::to_bytes);
     fingerprints.extend(hashes);
     let last = fingerprints.last().ok_or(Gate::NoFullBlock)?;
     let block_tokens = i32::try_from(block_size).unwrap_or(i32::MAX);
-    let covered = i32::try_from(fingerprints.len()).unwrap_or(i32::MAX).saturating_mul(block_tokens);
+    let covered_tokens = i32::try_from(fingerprints.len()).unwrap_or(i32::MAX).saturating_mul(block_tokens);
     let keys = if rules.strategy.enable_chain_matching {
-        LookupKeys::Blocks { hashes: fingerprints, block_tokens }
+        LookupKeys::ComputedChain { hashes: fingerprints, block_tokens }
     } else {
         LookupKeys::Exact(last)
     };
-    Ok(ResolvedKeys::new(keys, rules, || covered))
+    Ok(ResolvedKeys::new(keys, rules, || covered_tokens))
 }
 
 #[cfg(test)]
@@ -169,46 +168,26 @@ mod tests {
     use crate::lookup::config::RankConfig;
     use crate::policy::Strategy;
 
+    // (block hashes, their token counts)
     const CHAIN: (&[&[u8]], &[i32]) = (&[b"a", b"b"], &[64, 64]);
     const UNEQUAL: (&[&[u8]], &[i32]) = (&[b"a", b"b"], &[64]);
-    const COUNTS: (&[&[u8]], &[i32]) = (&[], &[64]);
-    const NONE: (&[&[u8]], &[i32]) = (&[], &[]);
+    const ONLY_COUNTS: (&[&[u8]], &[i32]) = (&[], &[64]);
+    const NO_CHAIN: (&[&[u8]], &[i32]) = (&[], &[]);
     const TOKENS: [u32; 40] = [7; 40];
 
+    const CHAINS_ON: Strategy = Strategy { enable_chain_matching: true, require_chain: false, enable_tenant_hot: true };
+    const CHAINS_OFF: Strategy = Strategy { enable_chain_matching: false, ..CHAINS_ON };
+    const CHAINS_REQUIRED: Strategy = Strategy { require_chain: true, ..CHAINS_ON };
+
     /// Describes in a few words what a request resolves to.
-    fn outcome(
-        (block_hashes, block_token_counts): (&[&[u8]], &[i32]),
-        prefix_hash: &[u8],
-        (tokens, prompt): (usize, Prompt<'_>),
-        strategy: &str,
-    ) -> String {
-        let mut rules = LookupRules::of(None, &RankConfig::default());
-        rules.strategy = Strategy {
-            enable_chain_matching: !strategy.contains("no chains"),
-            require_chain: strategy.contains("require"),
-            enable_tenant_hot: true,
-        };
-        let request = LookupRequest {
-            tenant: "t",
-            model: "m",
-            scheme: "s",
-            adapter: "",
-            prefix_hash,
-            prefix_token_count: 0,
-            block_hashes,
-            block_token_counts,
-            token_ids: &TOKENS[..tokens],
-            cache_salt: "",
-            prompt,
-            ttft_ms: 0,
-        };
+    fn outcome(request: &LookupRequest<'_, &[u8]>, rules: &LookupRules) -> String {
         let mut buffer = Vec::new();
-        let is_untokenized = resolve(&request, &rules, 16, &mut buffer) == Err(Gate::Untokenized);
-        assert_eq!(needs_prompt_tokens(&request, &rules), is_untokenized);
-        match resolve(&request, &rules, 16, &mut buffer).map(|resolved| resolved.keys) {
+        match resolve(request, rules, 16, &mut buffer).map(|resolved| resolved.keys) {
             Ok(LookupKeys::Chain { hashes, .. }) => format!("chain of {}", hashes.len()),
-            Ok(LookupKeys::Blocks { hashes, block_tokens }) => format!("{} blocks of {block_tokens}", hashes.len()),
-            Ok(LookupKeys::Exact(hash)) => format!("hash of {}", hash.len()),
+            Ok(LookupKeys::ComputedChain { hashes, block_tokens }) => {
+                format!("{} blocks of {block_tokens}", hashes.len())
+            }
+            Ok(LookupKeys::Exact(hash)) => format!("{}-byte hash", hash.len()),
             Err(gate) => gate.as_str().to_owned(),
         }
     }
@@ -216,34 +195,43 @@ mod tests {
     #[test]
     fn inputs_are_chosen_by_precedence() {
         use Prompt::{Absent, Tokens, Untokenized};
-        let some = Tokens(&TOKENS);
-        // (chain, prefix_hash, tokens and prompt, strategy, outcome)
+        let tokenized = Tokens(&TOKENS);
+        // (chain, prefix_hash, number of token ids, prompt, strategy, outcome)
         let rows = [
-            (CHAIN, "h", (40, some), "", "chain of 2"),
-            (CHAIN, "", (0, Absent), "require", "chain of 2"),
-            (UNEQUAL, "h", (40, some), "", "chain_lengths"),
-            (COUNTS, "h", (0, Absent), "", "chain_lengths"),
-            (NONE, "h", (40, some), "", "hash of 1"),
-            (NONE, "", (40, Untokenized), "", "2 blocks of 16"),
-            (NONE, "", (15, some), "", "no_full_block"),
-            (NONE, "", (0, some), "", "2 blocks of 16"),
-            (NONE, "", (0, Tokens(&[])), "", "no_full_block"),
-            (NONE, "", (0, Untokenized), "", "untokenized"),
-            (NONE, "", (0, Absent), "", "hash of 0"),
-            (CHAIN, "h", (0, Absent), "no chains", "hash of 1"),
-            (UNEQUAL, "h", (0, Absent), "no chains", "hash of 1"),
-            (CHAIN, "", (40, Absent), "no chains", "hash of 8"),
-            (CHAIN, "", (0, Absent), "no chains", "chain_matching_off"),
-            (UNEQUAL, "", (0, Absent), "no chains", "chain_matching_off"),
-            (CHAIN, "", (0, Untokenized), "no chains", "untokenized"),
-            (NONE, "", (0, Absent), "no chains", "hash of 0"),
-            (NONE, "h", (40, some), "require", "chain_required"),
-            (UNEQUAL, "", (0, Absent), "require", "chain_required"),
-            (NONE, "", (0, Untokenized), "require", "chain_required"),
+            (CHAIN, "h", 40, tokenized, CHAINS_ON, "chain of 2"),
+            (CHAIN, "", 0, Absent, CHAINS_REQUIRED, "chain of 2"),
+            (UNEQUAL, "h", 40, tokenized, CHAINS_ON, "chain_lengths"),
+            (ONLY_COUNTS, "h", 0, Absent, CHAINS_ON, "chain_lengths"),
+            (NO_CHAIN, "h", 40, tokenized, CHAINS_ON, "1-byte hash"),
+            (NO_CHAIN, "", 40, Untokenized, CHAINS_ON, "2 blocks of 16"),
+            (NO_CHAIN, "", 15, tokenized, CHAINS_ON, "no_full_block"),
+            (NO_CHAIN, "", 0, tokenized, CHAINS_ON, "2 blocks of 16"),
+            (NO_CHAIN, "", 0, Tokens(&[]), CHAINS_ON, "no_full_block"),
+            (NO_CHAIN, "", 0, Untokenized, CHAINS_ON, "untokenized"),
+            (NO_CHAIN, "", 0, Absent, CHAINS_ON, "0-byte hash"),
+            (CHAIN, "h", 0, Absent, CHAINS_OFF, "1-byte hash"),
+            (UNEQUAL, "h", 0, Absent, CHAINS_OFF, "1-byte hash"),
+            (CHAIN, "", 40, Absent, CHAINS_OFF, "8-byte hash"),
+            (CHAIN, "", 0, Absent, CHAINS_OFF, "chain_matching_off"),
+            (UNEQUAL, "", 0, Absent, CHAINS_OFF, "chain_matching_off"),
+            (CHAIN, "", 0, Untokenized, CHAINS_OFF, "untokenized"),
+            (NO_CHAIN, "", 0, Absent, CHAINS_OFF, "0-byte hash"),
+            (NO_CHAIN, "h", 40, tokenized, CHAINS_REQUIRED, "chain_required"),
+            (UNEQUAL, "", 0, Absent, CHAINS_REQUIRED, "chain_required"),
+            (NO_CHAIN, "", 0, Untokenized, CHAINS_REQUIRED, "chain_required"),
         ];
-        for (chain, hash, tokens, strategy, expected) in rows {
-            let found = outcome(chain, hash.as_bytes(), tokens, strategy);
-            assert_eq!(found, expected, "{chain:?} {hash:?} {} tokens, {:?}, {strategy:?}", tokens.0, tokens.1);
+        for ((block_hashes, block_token_counts), prefix_hash, token_count, prompt, strategy, expected) in rows {
+            let rules = LookupRules { strategy, ..LookupRules::of(None, &RankConfig::default()) };
+            let request = LookupRequest {
+                block_hashes,
+                block_token_counts,
+                prefix_hash: prefix_hash.as_bytes(),
+                token_ids: &TOKENS[..token_count],
+                prompt,
+                ..LookupRequest::default()
+            };
+            assert_eq!(outcome(&request, &rules), expected, "{request:?} {strategy:?}");
+            assert_eq!(needs_prompt_tokens(&request, &rules), expected == "untokenized", "{request:?} {strategy:?}");
         }
     }
 }

@@ -36,7 +36,7 @@ impl Freshness {
     }
 
     /// Microseconds since an entry expired; `None` if it hasn't.
-    pub(crate) fn expired_us(&self, seen_us: u64) -> Option<u64> {
+    pub(crate) fn time_since_expiry_us(&self, seen_us: u64) -> Option<u64> {
         (self.of(seen_us) == 0.0).then(|| self.now_us.saturating_sub(seen_us).saturating_sub(self.ttl_us))
     }
 
@@ -92,8 +92,8 @@ pub(crate) fn recency(now_us: u64, payload_us: u64, max_age_us: u64) -> f32 {
 
 /// Score of a match. `slo_weight` comes from [`slo_weight`], `power` is the distinguishing power.
 #[inline]
-pub(crate) fn match_score(tokens: i32, fresh: f32, pressure: f32, slo_weight: f32, power: f32) -> f32 {
-    sortable(tokens as f32 * fresh * pressure * slo_factor(slo_weight, fresh) * power)
+pub(crate) fn match_score(tokens: i32, freshness: f32, pressure_factor: f32, slo_weight: f32, power: f32) -> f32 {
+    sortable(tokens as f32 * freshness * pressure_factor * slo_factor(slo_weight, freshness) * power)
 }
 
 /// Replaces NaN by 0 and negative zero by zero, so that scores can be sorted.
@@ -145,10 +145,10 @@ mod tests {
     #[test]
     fn slo_factor_needs_a_tight_objective() {
         let config = RankConfig::default();
-        for (ttft, decay, expected) in
+        for (ttft, freshness, expected) in
             [(0, 1.0, 1.0), (-1, 1.0, 1.0), (1, 1.0, 2.0), (199, 0.5, 1.5), (200, 1.0, 1.0), (500, 1.0, 1.0)]
         {
-            assert_eq!(slo_factor(slo_weight(&config, ttft), decay), expected, "{ttft}");
+            assert_eq!(slo_factor(slo_weight(&config, ttft), freshness), expected, "{ttft}");
         }
     }
 
@@ -164,7 +164,7 @@ mod tests {
     #[test]
     fn recency_is_0_without_a_maximum_age() {
         for (now, payload, max, expected) in [(10, 10, 0, 0.0), (10, 10, 5, 1.0), (10, 5, 5, 0.0), (12, 10, 4, 0.5)] {
-            assert_eq!(recency(now, payload, max), expected);
+            assert_eq!(recency(now, payload, max), expected, "{now} {payload} {max}");
         }
     }
 }

@@ -2,7 +2,8 @@
 //! the lookup didn't meet. The answer borrows from the index, so it is passed to a callback instead of being returned.
 //!
 //! A *scope* is a tenant, model and hash scheme, and a *partition* is one adapter in a scope. A *run* is the leading
-//! blocks of a chain that one replica holds.
+//! blocks of a chain that one replica holds, and its *depth* is their number. A replica's *slot* is its number in the
+//! store, and its *order* is its position among the sorted replica ids.
 
 use crate::catalog::engines::ScopeNames;
 use crate::catalog::names::{NO_SLOTS, Replica, ReplicaSlots};
@@ -63,7 +64,7 @@ pub(crate) struct Query<'i, 'a, B> {
 }
 
 /// Intermediate results of a lookup, for explanations.
-pub(crate) struct Steps<'i, 'a, B> {
+pub(crate) struct Trace<'i, 'a, B> {
     pub(crate) query: &'i Query<'i, 'a, B>,
     /// Matches of all replicas. Valid only if the index was searched.
     pub(crate) ranking: &'i Ranking,
@@ -81,18 +82,18 @@ pub(crate) struct Search<'s, 'a, B> {
 }
 
 impl<B: AsRef<[u8]>> Search<'_, '_, B> {
-    /// Answers the lookup. `on_result` gets the answer.
+    /// Calls `on_result` with the answer to the lookup.
     pub(crate) fn answer<R>(&self, scratch: &mut LookupScratch, on_result: impl FnOnce(&AnswerRef<'_>) -> R) -> R {
-        self.answer_with_steps(scratch, |answer, _| on_result(answer))
+        self.answer_with_trace(scratch, |answer, _| on_result(answer))
     }
 
     /// Same as [`Search::answer`], but `on_result` also gets the intermediate results, unless the request was refused
     /// before the index was read.
     #[inline]
-    pub(crate) fn answer_with_steps<R>(
+    pub(crate) fn answer_with_trace<R>(
         &self,
         scratch: &mut LookupScratch,
-        on_result: impl FnOnce(&AnswerRef<'_>, Option<&Steps<'_, '_, B>>) -> R,
+        on_result: impl FnOnce(&AnswerRef<'_>, Option<&Trace<'_, '_, B>>) -> R,
     ) -> R {
         if self.request.tenant == RESERVED_TENANT {
             return on_result(&AnswerRef::refused_early(Gate::ReservedTenant), None);
@@ -105,29 +106,31 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         if sizes.first_try == sizes.fallback {
             return self.answer_with_sizes(&rules, &sizes.fallback, scratch, on_result);
         }
-        self.guess_first(&rules, &sizes, scratch, on_result)
+        self.answer_with_retry(&rules, &sizes, scratch, on_result)
     }
 
-    /// Answers with `sizes.first_try` if that gives a match, and otherwise with `sizes.fallback`.
-    fn guess_first<R>(
+    /// Answers with `sizes.first_try` if that gives a PREFIX_MATCH, and otherwise retries with `sizes.fallback`.
+    fn answer_with_retry<R>(
         &self,
         rules: &LookupRules,
         sizes: &LookupSizes,
         scratch: &mut LookupScratch,
-        on_result: impl FnOnce(&AnswerRef<'_>, Option<&Steps<'_, '_, B>>) -> R,
+        on_result: impl FnOnce(&AnswerRef<'_>, Option<&Trace<'_, '_, B>>) -> R,
     ) -> R {
+        // The first answer borrows `scratch`, so the retry runs inside its callback, with other buffers.
         let mut spare = scratch.spare.take().unwrap_or_default();
         let without_affinity = LookupRules { affinity_routing: false, ..*rules };
-        let result = self.answer_with_sizes(&without_affinity, &sizes.first_try, scratch, |guess, guess_steps| {
-            if guess.reason == Reason::PrefixMatch {
-                return on_result(guess, guess_steps);
+        let result = self.answer_with_sizes(&without_affinity, &sizes.first_try, scratch, |first, first_trace| {
+            if first.reason == Reason::PrefixMatch {
+                return on_result(first, first_trace);
             }
-            self.answer_with_sizes(rules, &sizes.fallback, &mut spare, |answer, steps| {
-                // If the stated sizes find nothing at all, the guess has the better explanation.
-                if answer.gate == Some(Gate::NoMatch) && guess_steps.is_some() {
-                    return on_result(&AnswerRef { gate: guess.gate, accesses: Vec::new(), ..*answer }, guess_steps);
+            self.answer_with_sizes(rules, &sizes.fallback, &mut spare, |retry, retry_trace| {
+                // If the retry matches nothing, the first try explains the refusal better.
+                if retry.gate == Some(Gate::NoMatch) && first_trace.is_some() {
+                    let answer = AnswerRef { gate: first.gate, accesses: Vec::new(), ..*retry };
+                    return on_result(&answer, first_trace);
                 }
-                on_result(answer, steps)
+                on_result(retry, retry_trace)
             })
         });
         scratch.spare = Some(spare);
@@ -142,7 +145,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         rules: &LookupRules,
         block_sizes: &[u32],
         scratch: &mut LookupScratch,
-        on_result: impl FnOnce(&AnswerRef<'_>, Option<&Steps<'_, '_, B>>) -> R,
+        on_result: impl FnOnce(&AnswerRef<'_>, Option<&Trace<'_, '_, B>>) -> R,
     ) -> R {
         let LookupScratch { fingerprints, ranking, token_sums, scope_cache, reader_slot_hint, .. } = scratch;
         let names = scope_cache.find(self.tables, self.request);
@@ -163,22 +166,22 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let slots_guard = names.map(|names| names.directory.slots.load());
         let slots: &ReplicaSlots = slots_guard.as_ref().map_or(&NO_SLOTS, |slots| slots);
         let query = Query { resolved: &resolved, names, partition: partition.as_ref(), slots, rules, larger_sizes };
-        let result = self.find(&query, &mut Buffers { ranking, token_sums });
+        let result = self.find_and_rank(&query, &mut Buffers { ranking, token_sums });
 
-        let steps = Steps { query: &query, ranking };
+        let trace = Trace { query: &query, ranking };
         match result {
             SearchResult::PrefixMatch(freshness) => {
                 let ranked = RankedMatches { ranking, slots, freshness };
-                on_result(&AnswerRef::prefix_match(ranked, self.accesses(&resolved.keys, ranked)), Some(&steps))
+                on_result(&AnswerRef::prefix_match(ranked, self.accesses(&resolved.keys, ranked)), Some(&trace))
             }
             SearchResult::TenantHot(scores, gate) => {
-                on_result(&AnswerRef::fallback(Reason::TenantHot, gate, &scores), Some(&steps))
+                on_result(&AnswerRef::fallback(Reason::TenantHot, gate, &scores), Some(&trace))
             }
             SearchResult::Refused(gate) => {
                 let scope = names.map(|names| &*names.scope);
                 let pick = if gate.reason() == Reason::NoHint { self.affinity(&resolved, rules, scope) } else { None };
                 let reason = if pick.is_some() { Reason::AffinityHint } else { gate.reason() };
-                on_result(&AnswerRef::fallback(reason, gate, pick.as_slice()), Some(&steps))
+                on_result(&AnswerRef::fallback(reason, gate, pick.as_slice()), Some(&trace))
             }
         }
     }
@@ -209,8 +212,8 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         matches.iter().filter_map(|found| slots.get(found.slot)).any(|holder| *holder.name == *replica)
     }
 
-    /// Searches the index, and ranks the matches.
-    fn find(&self, query: &Query<'_, '_, B>, buffers: &mut Buffers<'_>) -> SearchResult {
+    /// Searches the index, ranks the matches, and checks the best against the tenant's thresholds.
+    fn find_and_rank(&self, query: &Query<'_, '_, B>, buffers: &mut Buffers<'_>) -> SearchResult {
         let Query { resolved, rules, slots, .. } = *query;
         if let Some(gate) = thresholds::missing_name_gate(self.request) {
             return SearchResult::Refused(gate);
@@ -224,7 +227,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
 
         buffers.find_matches(self, probe, &resolved.keys, slots);
         for &block_size in query.larger_sizes {
-            self.add_matches(query, block_size, probe, buffers.ranking);
+            self.merge_matches_of_size(query, block_size, probe, buffers.ranking);
         }
         if buffers.ranking.match_count() == 0 {
             let gate = thresholds::no_match_gate(&resolved.keys, &buffers.ranking.matches, slots);
@@ -236,7 +239,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         if resolved.is_too_short {
             return SearchResult::Refused(Gate::MinimumPrefixTokens);
         }
-        match buffers.ranking.best() {
+        match buffers.ranking.best_score() {
             None => SearchResult::Refused(Gate::MinimumMatchedTokens),
             Some(best) if thresholds::meets_routing_floor(rules, best) => SearchResult::PrefixMatch(*freshness),
             Some(_) => SearchResult::Refused(Gate::RoutingFloor),
@@ -260,13 +263,19 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     /// Adds the matches of the request's tokens in blocks of a larger size to the ranking. Each replica keeps
     /// its longest match.
     #[cold]
-    fn add_matches(&self, query: &Query<'_, '_, B>, block_size: u32, probe: &ChainProbe, ranking: &mut Ranking) {
+    fn merge_matches_of_size(
+        &self,
+        query: &Query<'_, '_, B>,
+        block_size: u32,
+        probe: &ChainProbe,
+        ranking: &mut Ranking,
+    ) {
         let Query { resolved, rules, slots, .. } = *query;
         let mut fingerprints = Vec::new();
         let Ok(larger) = resolve(self.request, rules, block_size, &mut fingerprints) else { return };
         let earlier = std::mem::take(&mut ranking.matches);
         Buffers { ranking, token_sums: &mut Vec::new() }.find_matches(self, probe, &larger.keys, slots);
-        if let LookupKeys::Blocks { block_tokens, .. } = resolved.keys {
+        if let LookupKeys::ComputedChain { block_tokens, .. } = resolved.keys {
             // All depths are counted in blocks of the smallest size.
             for found in &mut ranking.matches {
                 found.depth = (found.tokens / block_tokens).cast_unsigned();
@@ -287,7 +296,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         Some(PartitionProbe { probe, freshness })
     }
 
-    /// Ranks the matches with enough tokens. The others still count for the distinguishing power.
+    /// Ranks the matches with enough tokens. The others still count as matches in [`WeightRule`].
     fn rank(
         &self,
         freshness: &Freshness,
@@ -297,20 +306,21 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         ranking: &mut Ranking,
     ) {
         let slo_weight = scoring::slo_weight(self.config, self.request.ttft_ms);
-        let weight = |tokens, at_least| weights.admits(tokens).then(|| weights.power(at_least));
+        let weight_of = |tokens, at_least| weights.is_long_enough(tokens).then(|| weights.weight(at_least));
         let freshness = *freshness;
-        let score = move |found: &Match, pressure, power| {
-            scoring::match_score(found.tokens, freshness.of_unexpired(found.seen_us), pressure, slo_weight, power)
+        let score_of = move |found: &Match, pressure_factor, weight| {
+            let match_freshness = freshness.of_unexpired(found.seen_us);
+            scoring::match_score(found.tokens, match_freshness, pressure_factor, slo_weight, weight)
         };
-        let pressure =
+        let pressure_factor_of =
             |order| slots.by_order(order).map_or(1.0, |slot| self.pressure_factor(&slot.replica, freshness.ttl_us()));
         let directory = &names.directory;
         let has_stats = directory.reporting_count.get() > 0 || directory.has_live_stats.load(Ordering::Relaxed);
         // Branch outside the loop, so that a ranking without stats never reads the replicas.
         if has_stats {
-            ranking.rank(weight, move |found, order, power| score(found, pressure(order), power));
+            ranking.rank(weight_of, move |found, order, weight| score_of(found, pressure_factor_of(order), weight));
         } else {
-            ranking.rank(weight, move |found, _, power| score(found, 1.0, power));
+            ranking.rank(weight_of, move |found, _, weight| score_of(found, 1.0, weight));
         }
     }
 
@@ -346,7 +356,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     fn accesses_of(&self, keys: &LookupKeys<'_, B>, replica: &str, depth: usize) -> Option<EntryAccesses> {
         let hashes = match *keys {
             LookupKeys::Chain { hashes, .. } => PackedHashes::pack(hashes.get(..depth)?),
-            LookupKeys::Blocks { hashes, .. } => PackedHashes::pack(hashes.get(..depth)?),
+            LookupKeys::ComputedChain { hashes, .. } => PackedHashes::pack(hashes.get(..depth)?),
             LookupKeys::Exact(hash) => PackedHashes::pack(&[hash]),
         }?;
         Some(EntryAccesses {
@@ -423,11 +433,11 @@ impl Buffers<'_> {
         let rule = search.config.match_rule;
         match *keys {
             LookupKeys::Chain { hashes, counts } => {
-                let reached = rule.find(probe, store, hashes, matches, search.is_interrupted);
+                let max_depth = rule.find(probe, store, hashes, matches, search.is_interrupted);
                 resume_points::shorten(probe, store, hashes, matches);
-                self.group_runs(counts.get(..reached as usize).unwrap_or(counts), slots);
+                self.group_runs(counts.get(..max_depth as usize).unwrap_or(counts), slots);
             }
-            LookupKeys::Blocks { hashes, block_tokens } => {
+            LookupKeys::ComputedChain { hashes, block_tokens } => {
                 rule.find(probe, store, hashes, matches, search.is_interrupted);
                 resume_points::shorten(probe, store, hashes, matches);
                 self.group_runs_of_equal_blocks(block_tokens, hashes.len(), slots);
@@ -454,7 +464,8 @@ impl Buffers<'_> {
             sum
         }));
         self.ranking.group(slots.orders(), MIN_RUN_TOKENS, |found| {
-            (found.depth as usize).checked_sub(1).and_then(|last| sums.get(last)).copied().unwrap_or(0)
+            let Some(last_block) = (found.depth as usize).checked_sub(1) else { return 0 };
+            sums.get(last_block).copied().unwrap_or(0)
         });
     }
 

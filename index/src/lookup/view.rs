@@ -1,5 +1,7 @@
 //! Read access to the index: lookups and aggregates from any thread, without locks and without waiting for the
 //! writer. The steps of a lookup are listed in [`crate::lookup`].
+//!
+//! The *reserved tenant* holds only the entries of the self-test. An *epoch* identifies one registration of an engine.
 
 use crate::applied::IndexStatus;
 use crate::catalog::engines::{EngineSummary, ScopeNames};
@@ -46,13 +48,13 @@ impl View {
         config: &RankConfig,
         scratch: &mut LookupScratch,
     ) -> LookupAnswer {
-        self.with_answer_unless(request, now_us, config, scratch, &|| false, |answer| answer.to_owned())
+        self.with_answer(request, now_us, config, scratch, &|| false, |answer| answer.to_owned())
     }
 
     /// Answers a lookup without copying names: `on_result` gets an answer that borrows from the index. `is_interrupted`
     /// is polled periodically during a long lookup; if it returns true, the lookup ends early with an incomplete
     /// answer.
-    pub fn with_answer_unless<B: AsRef<[u8]>, R>(
+    pub fn with_answer<B: AsRef<[u8]>, R>(
         &self,
         request: &LookupRequest<'_, B>,
         now_us: u64,
@@ -96,8 +98,8 @@ impl View {
         self.with_search(request, now_us, config, |search| search.depths())
     }
 
-    /// Calls `on_result` with the replicas that hold the first blocks of the request's chain, or else its single hash.
-    /// It is meant for callers that choose a replica themselves, so there are no thresholds, scores or order.
+    /// Calls `on_result` with the replicas that hold the first blocks of the request's chain. A request without a chain
+    /// is matched by its `prefix_hash`. The caller chooses a replica, so there are no thresholds, scores or order.
     pub fn matches<B: AsRef<[u8]>, R>(
         &self,
         request: &LookupRequest<'_, B>,
@@ -165,8 +167,8 @@ impl View {
     /// Calls `each` with every registered engine of a tenant, by model and replica.
     pub fn for_each_engine(&self, tenant: &str, mut each: impl FnMut(&RegisteredEngine, EngineState)) {
         let engines = self.tables.engines.load();
-        for entry in engines.of_tenant(tenant) {
-            each(&entry.engine, entry.live_state());
+        for shared in engines.of_tenant(tenant) {
+            each(&shared.engine, shared.live_state());
         }
     }
 
@@ -189,7 +191,7 @@ impl View {
         aggregates::replica_stats(&self.tables, tenant, model)
     }
 
-    /// Keeps the heartbeat of a registered engine, for readers.
+    /// Stores the heartbeat of a registered engine on this node, outside the replicated state.
     ///
     /// # Errors
     /// The engine isn't registered with the heartbeat's epoch.
@@ -227,8 +229,10 @@ impl View {
     }
 
     /// Epoch and cluster id of a replica's registration.
-    pub fn epoch(&self, id: &ReplicaId) -> Option<(u64, u128)> {
-        self.tables.engines.load().get(id).map(|shared| (shared.engine.epoch, shared.engine.registration.cluster_id))
+    pub fn epoch_and_cluster_id(&self, id: &ReplicaId) -> Option<(u64, u128)> {
+        let engines = self.tables.engines.load();
+        let engine = &engines.get(id)?.engine;
+        Some((engine.epoch, engine.registration.cluster_id))
     }
 
     /// Registered engine of a replica.
@@ -281,7 +285,7 @@ impl View {
 
     /// True if a lookup finds the self-test's block and its replica. Ignores all thresholds and may read the reserved
     /// tenant.
-    pub fn probe(&self, model: &str, scheme: &str, replica: &str, hash: &[u8], now_us: u64) -> bool {
+    pub fn has_self_test_block(&self, model: &str, scheme: &str, replica: &str, hash: &[u8], now_us: u64) -> bool {
         let request = LookupRequest::<&[u8]> {
             tenant: RESERVED_TENANT,
             model,
@@ -290,6 +294,16 @@ impl View {
             ..LookupRequest::default()
         };
         self.with_search(&request, now_us, &RankConfig::default(), |search| search.has_exact_match(hash, replica))
+    }
+
+    /// Current policies.
+    pub fn policies(&self) -> PolicySet {
+        self.tables.settings.load().policies.clone()
+    }
+
+    /// Figures that the writer published after the last log entry.
+    pub fn status(&self) -> IndexStatus {
+        **self.tables.status.load()
     }
 
     /// Calls `run` with a search that is never interrupted.
@@ -302,15 +316,5 @@ impl View {
     ) -> R {
         let settings = self.tables.settings.load();
         run(Search { tables: &self.tables, settings: &settings, config, request, now_us, is_interrupted: &|| false })
-    }
-
-    /// Current policies.
-    pub fn policies(&self) -> PolicySet {
-        self.tables.settings.load().policies.clone()
-    }
-
-    /// Figures that the writer published after the last log entry.
-    pub fn status(&self) -> IndexStatus {
-        **self.tables.status.load()
     }
 }

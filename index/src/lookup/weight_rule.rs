@@ -31,13 +31,13 @@ impl<'t> WeightRule<'t> {
 
     /// True if a match with this many tokens may be recommended.
     #[inline]
-    pub(crate) fn admits(&self, tokens: i32) -> bool {
+    pub(crate) fn is_long_enough(&self, tokens: i32) -> bool {
         thresholds::meets_matched_minimum(self.rules, tokens)
     }
 
-    /// Distinguishing power of a match. `at_least` is the number of matches with at least as many tokens.
+    /// Weight of a match. `at_least` is the number of matches with at least as many tokens.
     #[inline]
-    pub(crate) fn power(&self, at_least: usize) -> f32 {
+    pub(crate) fn weight(&self, at_least: usize) -> f32 {
         let equally_good = if self.is_chain { at_least } else { self.matching };
         scoring::distinguishing_power(equally_good, self.serving)
     }

@@ -5,7 +5,7 @@
 //!   divided into pieces of one size class. An empty extent can be used for any size class again.
 //! - More: whole pages of 4 KiB.
 //!
-//! When much memory is free, long runs of free pages are returned to the system.
+//! When much memory is free, long runs of free pages are *released*: returned to the system.
 
 use crate::store::memory::{CHUNK_GRANULES, Memory};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +16,7 @@ const PAGE_GRANULES: u32 = 64;
 const EXTENT_PAGES: u32 = 4;
 /// Granules of an extent.
 const EXTENT_GRANULES: u32 = PAGE_GRANULES * EXTENT_PAGES;
+/// Pages of a chunk.
 const CHUNK_PAGES: u32 = CHUNK_GRANULES / PAGE_GRANULES;
 /// Try to return memory to the system each time this many pages have been freed.
 const RELEASE_INTERVAL_PAGES: u32 = 512;
@@ -81,7 +82,7 @@ impl Extent {
 /// State of a chunk.
 struct Chunk {
     free_pages: u32,
-    /// Pages that became free since the last release.
+    /// Pages that became free since `release_chunk` last processed this chunk.
     freed_since_release: u32,
     /// True if half of the chunk was in use at some time. A new chunk is mostly free, but keeps its huge page.
     was_half_full: bool,
@@ -89,7 +90,7 @@ struct Chunk {
     uses_small_pages: bool,
 }
 
-/// Allocator of the region's granules.
+/// Allocator of the memory's granules.
 pub(crate) struct Allocator {
     chunks: Vec<Chunk>,
     /// Runs of free pages, from first page to length. No run crosses the end of a chunk.
@@ -103,7 +104,7 @@ pub(crate) struct Allocator {
     used_granules: u64,
     /// Free pages of all chunks.
     free_pages: u32,
-    /// Pages that became free since the last release.
+    /// Pages of all chunks that became free since the last call of `release`.
     freed_since_release: u32,
     /// Next chunk that `release` looks at.
     next_release_chunk: usize,
@@ -149,7 +150,7 @@ impl Allocator {
     pub(crate) fn allocate(&mut self, memory: &Memory, granules: u32) -> Option<u32> {
         let granules = granules.max(1);
         let first = match self.class(granules) {
-            Some(class) => self.allocate_small(memory, class)?,
+            Some(class) => self.allocate_piece(memory, class)?,
             None => self.allocate_pages(memory, granules.div_ceil(PAGE_GRANULES), 1)? * PAGE_GRANULES,
         };
         self.used_granules += u64::from(self.rounded(granules));
@@ -161,8 +162,8 @@ impl Allocator {
         let granules = granules.max(1);
         self.used_granules -= u64::from(self.rounded(granules));
         match self.class(granules) {
-            Some(class) => self.deallocate_small(first, class),
-            None => self.deallocate_pages(first / PAGE_GRANULES, granules.div_ceil(PAGE_GRANULES)),
+            Some(class) => self.free_piece(first, class),
+            None => self.add_free_pages(first / PAGE_GRANULES, granules.div_ceil(PAGE_GRANULES)),
         }
         if self.freed_since_release >= RELEASE_INTERVAL_PAGES {
             self.freed_since_release = 0;
@@ -172,40 +173,40 @@ impl Allocator {
 
     /// Returns long runs of free pages to the system, if at least an eighth of all pages is free.
     fn release(&mut self, memory: &Memory) {
-        let kept_end = self.end_of_kept();
+        let kept_end = self.end_of_kept_pages();
         for _ in 0..CHUNKS_PER_RELEASE.min(self.chunks.len()) {
             if (self.free_pages as usize) < self.chunks.len() * MOSTLY_USED_PAGES as usize {
                 return;
             }
-            let number = self.next_release_chunk % self.chunks.len();
-            self.next_release_chunk = number + 1;
-            self.release_chunk(memory, number as u32, kept_end);
+            let chunk_number = self.next_release_chunk % self.chunks.len();
+            self.next_release_chunk = chunk_number + 1;
+            self.release_chunk(memory, chunk_number as u32, kept_end);
         }
     }
 
     /// Releases a chunk's long runs of free pages. Keeps the pages before `kept_end`, or all if it is `None`.
-    fn release_chunk(&mut self, memory: &Memory, number: u32, kept_end: Option<u32>) {
-        let chunk = &mut self.chunks[number as usize];
+    fn release_chunk(&mut self, memory: &Memory, chunk_number: u32, kept_end: Option<u32>) {
+        let chunk = &mut self.chunks[chunk_number as usize];
         if chunk.freed_since_release < MIN_RELEASED_PAGES {
             return;
         }
         chunk.freed_since_release = 0;
         if chunk.was_half_full && !chunk.uses_small_pages && chunk.free_pages >= MOSTLY_FREE_PAGES {
             chunk.uses_small_pages = true;
-            memory.disable_huge_pages(number);
+            memory.disable_huge_pages(chunk_number);
         }
         let Some(kept_end) = kept_end else { return };
-        let chunk_start = number * CHUNK_PAGES;
-        for (&first, &len) in self.free_runs.range(chunk_start..chunk_start + CHUNK_PAGES) {
-            let begin = first.max(kept_end);
-            if begin + MIN_RELEASED_PAGES <= first + len {
-                memory.release(begin * PAGE_GRANULES, (first + len - begin) * PAGE_GRANULES);
+        let chunk_start = chunk_number * CHUNK_PAGES;
+        for (&run_start, &len) in self.free_runs.range(chunk_start..chunk_start + CHUNK_PAGES) {
+            let first = run_start.max(kept_end);
+            if first + MIN_RELEASED_PAGES <= run_start + len {
+                memory.release(first * PAGE_GRANULES, (run_start + len - first) * PAGE_GRANULES);
             }
         }
     }
 
     /// Returns the page after the lowest [`KEPT_PAGES`] free pages, or `None` if fewer pages are free.
-    fn end_of_kept(&self) -> Option<u32> {
+    fn end_of_kept_pages(&self) -> Option<u32> {
         let mut kept = 0;
         for (&first, &len) in &self.free_runs {
             kept += len;
@@ -216,41 +217,42 @@ impl Allocator {
         None
     }
 
-    fn allocate_small(&mut self, memory: &Memory, class: usize) -> Option<u32> {
-        let number = match self.partly_free[class].first() {
-            Some(&number) => number,
+    fn allocate_piece(&mut self, memory: &Memory, class: usize) -> Option<u32> {
+        let extent_number = match self.partly_free[class].first() {
+            Some(&extent_number) => extent_number,
             None => self.new_extent(memory, class)?,
         };
-        let extent = self.extents.get_mut(number as usize)?.as_deref_mut()?;
+        let extent = self.extents.get_mut(extent_number as usize)?.as_deref_mut()?;
         let piece = extent.take_piece()?;
         let size = SIZE_CLASSES[class];
         if extent.used == EXTENT_GRANULES / size {
-            self.partly_free[class].remove(&number);
+            self.partly_free[class].remove(&extent_number);
         }
-        Some(number * EXTENT_GRANULES + piece * size)
+        Some(extent_number * EXTENT_GRANULES + piece * size)
     }
 
     fn new_extent(&mut self, memory: &Memory, class: usize) -> Option<u32> {
-        let number = self.allocate_pages(memory, EXTENT_PAGES, EXTENT_PAGES)? / EXTENT_PAGES;
-        if self.extents.len() <= number as usize {
-            self.extents.resize_with(number as usize + 1, || None);
+        let extent_number = self.allocate_pages(memory, EXTENT_PAGES, EXTENT_PAGES)? / EXTENT_PAGES;
+        if self.extents.len() <= extent_number as usize {
+            self.extents.resize_with(extent_number as usize + 1, || None);
         }
-        self.extents[number as usize] = Some(Box::new(Extent::new(class)));
-        self.partly_free[class].insert(number);
-        Some(number)
+        self.extents[extent_number as usize] = Some(Box::new(Extent::new(class)));
+        self.partly_free[class].insert(extent_number);
+        Some(extent_number)
     }
 
-    fn deallocate_small(&mut self, first: u32, class: usize) {
-        let number = first / EXTENT_GRANULES;
-        let Some(Some(extent)) = self.extents.get_mut(number as usize) else { return };
+    fn free_piece(&mut self, first: u32, class: usize) {
+        let extent_number = first / EXTENT_GRANULES;
+        // An extent exists as long as one of its pieces is allocated.
+        let Some(Some(extent)) = self.extents.get_mut(extent_number as usize) else { return };
         debug_assert_eq!(extent.class, class);
         extent.return_piece(first % EXTENT_GRANULES / SIZE_CLASSES[class]);
         if extent.used == 0 {
-            self.extents[number as usize] = None;
-            self.partly_free[class].remove(&number);
-            self.deallocate_pages(number * EXTENT_PAGES, EXTENT_PAGES);
+            self.extents[extent_number as usize] = None;
+            self.partly_free[class].remove(&extent_number);
+            self.add_free_pages(extent_number * EXTENT_PAGES, EXTENT_PAGES);
         } else {
-            self.partly_free[class].insert(number);
+            self.partly_free[class].insert(extent_number);
         }
     }
 
@@ -259,31 +261,31 @@ impl Allocator {
         if count > CHUNK_PAGES {
             return None;
         }
-        let first = match self.find_run(count, align) {
-            Some(first) => first,
+        let run_start = match self.find_run(count, align) {
+            Some(run_start) => run_start,
             None => {
                 self.add_chunk(memory)?;
                 self.find_run(count, align)?
             }
         };
-        let len = self.free_runs.remove(&first)?;
-        let begin = first.next_multiple_of(align);
-        if begin > first {
-            self.free_runs.insert(first, begin - first);
+        let run_end = run_start + self.free_runs.remove(&run_start)?;
+        let first = run_start.next_multiple_of(align);
+        if first > run_start {
+            self.free_runs.insert(run_start, first - run_start);
         }
-        if begin + count < first + len {
-            self.free_runs.insert(begin + count, first + len - begin - count);
+        if first + count < run_end {
+            self.free_runs.insert(first + count, run_end - first - count);
         }
         self.free_pages -= count;
-        let number = begin / CHUNK_PAGES;
-        let chunk = self.chunks.get_mut(number as usize)?;
+        let chunk_number = first / CHUNK_PAGES;
+        let chunk = self.chunks.get_mut(chunk_number as usize)?;
         chunk.free_pages -= count;
         chunk.was_half_full |= chunk.free_pages < CHUNK_PAGES / 2;
         if chunk.uses_small_pages && chunk.free_pages < MOSTLY_USED_PAGES {
             chunk.uses_small_pages = false;
-            memory.enable_huge_pages(number);
+            memory.enable_huge_pages(chunk_number);
         }
-        Some(begin)
+        Some(first)
     }
 
     /// Returns the first page of the lowest free run that contains `count` aligned pages.
@@ -296,7 +298,7 @@ impl Allocator {
         None
     }
 
-    /// Grows the region by one chunk of free pages. Returns `None` if there is no memory.
+    /// Grows the memory by one chunk of free pages. Returns `None` if it can't grow.
     fn add_chunk(&mut self, memory: &Memory) -> Option<()> {
         let number = u32::try_from(self.chunks.len()).ok()?;
         let first = memory.grow(number)? / PAGE_GRANULES;
@@ -315,7 +317,7 @@ impl Allocator {
     }
 
     /// Frees `count` pages, and merges them with the adjacent free runs of the same chunk.
-    fn deallocate_pages(&mut self, mut first: u32, mut count: u32) {
+    fn add_free_pages(&mut self, mut first: u32, mut count: u32) {
         self.freed_since_release += count;
         self.free_pages += count;
         if let Some(chunk) = self.chunks.get_mut((first / CHUNK_PAGES) as usize) {
@@ -345,52 +347,60 @@ impl Allocator {
 #[expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 mod tests {
     use super::*;
-    use std::collections::BTreeMap;
 
     #[test]
     fn allocations_never_overlap_and_are_all_freed() {
-        let (memory, mut allocator) = (Memory::new(), Allocator::new());
+        let memory = Memory::new();
+        let mut allocator = Allocator::new();
         let mut rng = crate::tests::TestRng(3);
         let mut held: BTreeMap<u32, u32> = BTreeMap::new();
         for _ in 0..20_000 {
             if rng.one_in(2) || held.is_empty() {
-                let most = if rng.one_in(50) { 2_000 } else { 70 };
-                let granules = 1 + rng.below(most) as u32;
+                let max_granules = if rng.one_in(50) { 2_000 } else { 70 };
+                let granules = 1 + rng.below(max_granules) as u32;
                 let first = allocator.allocate(&memory, granules).unwrap();
                 let before = held.range(..=first).next_back();
-                assert!(first > 0 && before.is_none_or(|(at, len)| at + len <= first), "{first} {before:?}");
-                assert!(held.range(first..).next().is_none_or(|(at, _)| first + granules <= *at));
+                let after = held.range(first..).next();
+                assert_ne!(first, 0, "granule 0 is reserved");
+                assert!(before.is_none_or(|(at, len)| at + len <= first), "{first} overlaps {before:?}");
+                assert!(after.is_none_or(|(at, _)| first + granules <= *at), "{first} overlaps {after:?}");
                 assert_eq!(first / CHUNK_GRANULES, (first + granules - 1) / CHUNK_GRANULES);
                 held.insert(first, granules);
             } else {
                 let at = rng.below(held.len() as u64) as usize;
-                let (first, granules) = held.iter().nth(at).map(|(a, b)| (*a, *b)).unwrap();
+                let (first, granules) = held.iter().nth(at).map(|(&first, &granules)| (first, granules)).unwrap();
                 held.remove(&first);
                 allocator.free(&memory, first, granules);
             }
         }
         held.into_iter().for_each(|(first, granules)| allocator.free(&memory, first, granules));
         assert_eq!(allocator.used_granules(), 0, "all granules are freed");
-        assert_eq!(allocator.free_runs.values().sum::<u32>() + 1, allocator.chunks.len() as u32 * CHUNK_PAGES);
+        let total_pages = allocator.chunks.len() as u32 * CHUNK_PAGES;
+        assert_eq!(allocator.free_pages, total_pages - 1, "only page 0 is reserved");
         assert_eq!(allocator.free_pages, allocator.free_runs.values().sum::<u32>());
         assert_eq!(allocator.free_pages, allocator.chunks.iter().map(|chunk| chunk.free_pages).sum::<u32>());
     }
 
     #[test]
     fn mostly_free_chunk_uses_small_pages_until_it_fills() {
-        let (memory, mut allocator) = (Memory::new(), Allocator::new());
+        let memory = Memory::new();
+        let mut allocator = Allocator::new();
         let uses_small_pages =
             |allocator: &Allocator| allocator.chunks.iter().map(|chunk| chunk.uses_small_pages).collect::<Vec<_>>();
-        let mut held: Vec<u32> = (0..127).map(|_| allocator.allocate(&memory, EXTENT_GRANULES).unwrap()).collect();
-        held.extend((0..128).map(|_| allocator.allocate(&memory, EXTENT_GRANULES).unwrap()));
+        let chunk_extents = (CHUNK_PAGES / EXTENT_PAGES) as usize;
+        // Page 0 is reserved, so the first chunk has room for one extent less.
+        let first_chunk_extents = chunk_extents - 1;
+        let total_extents = first_chunk_extents + chunk_extents;
+        let mut held: Vec<u32> =
+            (0..total_extents).map(|_| allocator.allocate(&memory, EXTENT_GRANULES).unwrap()).collect();
         assert_eq!(uses_small_pages(&allocator), [false, false]);
-        while held.len() > 127 {
+        while held.len() > first_chunk_extents {
             allocator.free(&memory, held.pop().unwrap(), EXTENT_GRANULES);
         }
         assert_eq!(uses_small_pages(&allocator), [false, true], "the full chunk keeps its huge page");
-        while held.len() < 127 + 128 - 16 {
+        while held.len() < total_extents - (MOSTLY_USED_PAGES / EXTENT_PAGES) as usize {
             held.push(allocator.allocate(&memory, EXTENT_GRANULES).unwrap());
-            assert!(uses_small_pages(&allocator)[1], "not yet");
+            assert!(uses_small_pages(&allocator)[1], "the chunk isn't mostly used yet");
         }
         held.push(allocator.allocate(&memory, EXTENT_GRANULES).unwrap());
         assert_eq!(uses_small_pages(&allocator), [false, false]);

@@ -1,6 +1,7 @@
 //! Reader queries: which replicas hold a hash, and how many leading blocks of a chain each replica holds. All callers
 //! must be pinned, see `epoch`.
 //!
+//! - A *domain* is a tenant and model, and a *partition* is one hash scheme and adapter in a domain.
 //! - A *slab* stores adjacent hashes of one partition, see [`crate::store`].
 //! - A *span* is a range of a slab that one replica holds. The spans of a slab are sorted by replica *slot* (the
 //!   replica's number), then by start. The queries rely on this order, and return their matches sorted by slot.
@@ -77,7 +78,7 @@ struct Suffix<'h, B> {
     hash_bytes: usize,
 }
 
-/// Consecutive hashes of a chain that were found in one slab.
+/// Consecutive hashes of a chain that were found in one slab. Unlike a [`Segment`], they may repeat earlier hashes.
 struct SlabHit<'m> {
     slab: Slab<'m>,
     /// Position of the first hash.
@@ -86,12 +87,48 @@ struct SlabHit<'m> {
 }
 
 impl SlabHit<'_> {
-    /// Returns the hashes before the first one that the chain has already matched, or `None` if there are none. `depth`
+    /// Cuts the hit at the first hash that occurred earlier in the chain. Returns `None` if nothing remains. `depth`
     /// blocks of the chain precede the hit.
     #[inline]
     fn until_repeat(&self, depth: u32, limit: &mut WorkLimit<'_>) -> Option<Segment> {
-        let len = limit.count_until_repeat(self.slab.granule, self.start, self.len);
+        let len = limit.match_until_repeat(self.slab.granule, self.start, self.len);
         (len > 0).then_some(Segment { start: self.start, end: self.start + len, depth })
+    }
+}
+
+/// Range of a slab's positions that match a part of the chain.
+#[derive(Copy, Clone)]
+struct Segment {
+    start: u32,
+    end: u32,
+    /// Blocks of the chain before this range.
+    depth: u32,
+}
+
+impl Segment {
+    #[inline(always)]
+    fn len(&self) -> u32 {
+        self.end - self.start
+    }
+
+    /// Number of the chain's blocks before a position of the slab.
+    #[inline(always)]
+    fn depth_at(&self, position: u32) -> u32 {
+        self.depth + position - self.start
+    }
+
+    /// Extends a run if `range` continues it. Returns true if the run then reaches the end of the segment.
+    #[inline(always)]
+    fn extend_run(&self, found: &mut Match, range: &HeldRange) -> bool {
+        let start = range.start.max(self.start);
+        if found.depth != self.depth_at(start) {
+            return false;
+        }
+        let end = range.end.min(self.end);
+        found.depth = self.depth_at(end);
+        found.seen_us = found.seen_us.min(range.seen_us);
+        found.coldness = found.coldness.max(span::coldness(range.tier));
+        end == self.end
     }
 }
 
@@ -106,7 +143,7 @@ impl ChainProbe {
 
     /// Finds the slab that contains the first hash of `suffix`.
     #[inline]
-    fn find<'m, B: AsRef<[u8]>>(&self, shared: &'m SharedStore, suffix: Suffix<'_, B>) -> Option<SlabHit<'m>> {
+    fn find_slab<'m, B: AsRef<[u8]>>(&self, shared: &'m SharedStore, suffix: Suffix<'_, B>) -> Option<SlabHit<'m>> {
         let SharedStore { memory, table, .. } = shared;
         let Suffix { hashes, table_hash, hash_bytes } = suffix;
         let mut found = None;
@@ -118,8 +155,9 @@ impl ChainProbe {
             }
             slab.prefetch_spans();
             // The rest of the slab probably matches, so prefetch the table bucket of the hash after it.
-            if let Some(likely) = hashes.get(slab.shape().used.saturating_sub(at.position) as usize) {
-                self.prefetch(shared, likely.as_ref());
+            let left_in_slab = slab.shape().used.saturating_sub(at.position);
+            if let Some(next_hash) = hashes.get(left_in_slab as usize) {
+                self.prefetch(shared, next_hash.as_ref());
             }
             let len = slab.matching(at.position, hashes, |hash| hash.as_ref());
             found = Some(SlabHit { slab, start: at.position, len });
@@ -131,7 +169,7 @@ impl ChainProbe {
     /// Replaces `matches` with the replicas that hold `hash`, sorted by slot and with their stored token counts.
     pub(crate) fn exact(&self, shared: &SharedStore, hash: &[u8], matches: &mut Vec<Match>) {
         matches.clear();
-        let hit = self.suffix(shared, &[hash], 0).and_then(|suffix| self.find(shared, suffix));
+        let hit = self.suffix(shared, &[hash], 0).and_then(|suffix| self.find_slab(shared, suffix));
         let Some(SlabHit { slab, start: position, .. }) = hit else { return };
         let spans = slab.spans().iter().map(span::read);
         let holding = spans.filter(|span| span.covers(position) && span.seen_us >= self.oldest_us);
@@ -165,7 +203,7 @@ impl ChainProbe {
         let hashes = truncate_chain(hashes);
         let mut depth = 0;
         let mut remaining = self.suffix(shared, hashes, depth);
-        while let Some(hit) = remaining.and_then(|suffix| self.find(shared, suffix)) {
+        while let Some(hit) = remaining.and_then(|suffix| self.find_slab(shared, suffix)) {
             let Some(segment) = hit.until_repeat(depth, limit) else { break };
             let spans = hit.slab.spans();
             if !limit.charge_spans(spans.len()) {
@@ -185,9 +223,11 @@ impl ChainProbe {
                 }
             };
 
-            let reaches_end = match segment.depth {
-                0 => self.start_runs(spans, segment, matches, prefetch_next),
-                _ => self.extend_runs(spans, segment, matches, prefetch_next),
+            let is_first_segment = segment.depth == 0;
+            let reaches_end = if is_first_segment {
+                self.start_runs(spans, segment, matches, prefetch_next)
+            } else {
+                self.extend_runs(spans, segment, matches, prefetch_next)
             };
             let ends_at_repeat = segment.len() < hit.len;
             if !reaches_end || ends_at_repeat {
@@ -217,7 +257,7 @@ impl ChainProbe {
             if let Some(later) = suffix.hashes.get(PREFETCH_DISTANCE) {
                 self.prefetch(shared, later.as_ref());
             }
-            let Some(hit) = self.find(shared, suffix) else {
+            let Some(hit) = self.find_slab(shared, suffix) else {
                 depth += 1;
                 continue;
             };
@@ -322,7 +362,7 @@ fn start_runs_of(
         if range.slot == last.slot {
             std::hint::cold_path();
             if range.start < segment.end {
-                segment.extend(last, &range);
+                segment.extend_run(last, &range);
             }
         } else if range.start <= segment.start {
             let Some(found) = unused.next() else { break };
@@ -364,48 +404,12 @@ fn extend_runs_of<'f>(
         };
         rest = rest.get_mut(skip..).unwrap_or(&mut []);
         match rest.first_mut() {
-            Some(found) if found.slot == range.slot => reaches_end |= segment.extend(found, &range),
+            Some(found) if found.slot == range.slot => reaches_end |= segment.extend_run(found, &range),
             Some(_) => {}
             None => break,
         }
     }
     ExtendedRuns { reaches_end, rest }
-}
-
-/// Range of a slab's positions that match a part of the chain.
-#[derive(Copy, Clone)]
-struct Segment {
-    start: u32,
-    end: u32,
-    /// Blocks of the chain before this range.
-    depth: u32,
-}
-
-impl Segment {
-    #[inline(always)]
-    fn len(&self) -> u32 {
-        self.end - self.start
-    }
-
-    /// Number of the chain's blocks before a position of the slab.
-    #[inline(always)]
-    fn depth_at(&self, position: u32) -> u32 {
-        self.depth + position - self.start
-    }
-
-    /// Extends a run by a span that continues it. Returns true if the run then reaches the end of the segment.
-    #[inline(always)]
-    fn extend(&self, found: &mut Match, span: &HeldRange) -> bool {
-        let start = span.start.max(self.start);
-        if found.depth != self.depth_at(start) {
-            return false;
-        }
-        let end = span.end.min(self.end);
-        found.depth = self.depth_at(end);
-        found.seen_us = found.seen_us.min(span.seen_us);
-        found.coldness = found.coldness.max(span::coldness(span.tier));
-        end == self.end
-    }
 }
 
 /// Prefetches the first hashes of a request.
@@ -469,7 +473,7 @@ mod tests {
 
     #[test]
     fn overlapping_spans_of_a_replica_start_one_run() {
-        let words = |slot, end| Span::empty(slot).cut(0, end).encode().map(AtomicU64::new);
+        let words = |slot, end| Span::empty(slot).with_range(0, end).encode().map(AtomicU64::new);
         let spans = [words(1, 2), words(1, 4), words(2, 4)];
         let mut matches = [Match::VACANT; 3];
         let run_count = start_runs_of(&spans, 0, Segment { start: 0, end: 4, depth: 0 }, &mut matches, 0);

@@ -49,9 +49,9 @@ impl<W: AtomicWord> Readers<W> {
     /// first; threads with different hints don't contend.
     #[inline]
     pub(crate) fn pin(&self, hint: usize) -> PinGuard<'_, W> {
-        let mut at = hint;
+        let mut candidate = hint;
         loop {
-            let index = at % self.slots.len();
+            let index = candidate % self.slots.len();
             self.raise_used_slots(index as u64 + 1);
             let slot = &self.slots[index];
             let epoch = self.epoch.load(Ordering::Acquire);
@@ -61,7 +61,7 @@ impl<W: AtomicWord> Readers<W> {
                 fence_after_swap();
                 return PinGuard { slot };
             }
-            at = at.wrapping_add(1);
+            candidate = candidate.wrapping_add(1);
         }
     }
 
@@ -116,13 +116,20 @@ mod tests {
     #[test]
     fn pinned_reader_delays_reclamation() {
         let readers = Readers::new();
-        let before = readers.pin(3);
-        let current = readers.current();
-        assert!(readers.advance() <= current, "a reader was pinned before");
-        let after = readers.pin(3);
-        drop(before);
-        assert!(readers.advance() > current, "only a reader pinned later is left");
-        drop(after);
+        let early_reader = readers.pin(3);
+        let first_epoch = readers.current();
+        assert_eq!(readers.advance(), first_epoch);
+
+        let _late_reader = readers.pin(3);
+        drop(early_reader);
+        assert_eq!(readers.advance(), first_epoch + 1);
+    }
+
+    #[test]
+    fn readers_with_the_same_hint_can_use_every_slot() {
+        let readers = Readers::new();
+        drop([readers.pin(3), readers.pin(3)]);
+        // `pin` would spin forever if it missed a free or released slot.
         let guards: Vec<_> = (0..SLOTS).map(|_| readers.pin(250)).collect();
         assert_eq!(guards.len(), SLOTS);
     }

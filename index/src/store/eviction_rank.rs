@@ -18,7 +18,7 @@ pub(crate) struct RankedEntry {
     pub(crate) tokens: i32,
     pub(crate) hash: BlockHash,
     pub(crate) position: u32,
-    /// First position of its span. A prefix that is ranked across replicas counts as a span of its own.
+    /// Lowest position of its span. A prefix that is ranked across replicas counts as a span of its own.
     pub(crate) span_start: u32,
 }
 
@@ -43,6 +43,7 @@ pub(crate) enum RankBy {
 pub(crate) struct EvictionRank {
     pub(crate) accesses: u32,
     pub(crate) seen_us: u64,
+    /// Reversed, so that a chain of blocks is evicted from its end.
     pub(crate) tokens: Reverse<i32>,
 }
 
@@ -83,19 +84,19 @@ pub(crate) struct OldestOfSlot {
 impl Store {
     /// Returns the first entry of a replica in a slab. Of entries with equal ranks, it has the smallest hash.
     ///
-    /// The first entry of a span is at its last position, because [`Store::insert`] only joins entries whose token
+    /// The first entry of a span is at its highest position, because [`Store::insert`] only joins entries whose token
     /// counts rise, or are equal while their hashes fall.
     pub(crate) fn first_of(&self, slab_number: u32, replica: DomainSlot, rank_by: RankBy) -> Option<RankedEntry> {
         if !self.is_in_domain(slab_number, replica.domain) {
             return None;
         }
         let slab = self.slab(slab_number)?;
-        let rank = |span: &Span| EvictionRank::of_entry(span, span.end - 1, rank_by);
+        let rank = |span: &Span| EvictionRank::of_entry(span, span.last_position(), rank_by);
         let span = self
             .spans_of(slab_number, replica.slot)
-            .min_by(|a, b| rank(a).cmp(&rank(b)).then_with(|| slab.cmp_hashes(a.end - 1, b.end - 1)))?;
+            .min_by(|a, b| rank(a).cmp(&rank(b)).then_with(|| slab.cmp_hashes(a.last_position(), b.last_position())))?;
         let EvictionRank { accesses, seen_us, tokens: Reverse(tokens) } = rank(&span);
-        let position = span.end - 1;
+        let position = span.last_position();
         let hash = BlockHash::new(&slab.hash(position));
         Some(RankedEntry { accesses, seen_us, tokens, hash, position, span_start: span.start })
     }
@@ -114,7 +115,7 @@ impl Store {
         let limit = usize::try_from(limit).unwrap_or(usize::MAX).max(1);
         let mut entries = Vec::new();
         for span in self.spans_of(first.slab, slot) {
-            // Within a span, the ranks rise from the last position to the first.
+            // Within a span, the ranks rise as the positions fall.
             for position in span.range().iter().rev().take(limit) {
                 let rank = EvictionRank::of_entry(&span, position, rank_by);
                 if position != first.position && bound.is_some_and(|bound| rank >= bound) {
@@ -143,7 +144,7 @@ impl Store {
         self.spans_of(slab_number, replica.slot).filter(move |span| is_in_domain && span.seen_us == seen_us)
     }
 
-    /// Returns the prefixes of a slab so that a quota evicts the last element first. A *prefix* is a hash that any
+    /// Returns the prefixes of a slab in the reverse of their eviction order. A *prefix* is a hash that any
     /// replica holds. It has the rank of its newest entry, by [`RankBy::Age`].
     pub(crate) fn prefixes_by_falling_rank(&self, slab_number: u32) -> Vec<RankedEntry> {
         let Some(slab) = self.slab(slab_number) else { return Vec::new() };

@@ -34,7 +34,7 @@ impl FreeIds {
     }
 
     pub(super) fn remove(&mut self, number: u32) {
-        self.clear(number as usize / BITS, bit_of(number as usize));
+        self.clear_bits(number as usize / BITS, bit_of(number as usize));
     }
 
     /// Removes the consecutive numbers just below `end`, and returns the lowest number removed (`end` if there was
@@ -52,13 +52,13 @@ impl FreeIds {
             }
             end -= run_len;
             let run_mask = u64::MAX >> (BITS - run_len);
-            self.clear(word_index, run_mask << (end % BITS));
+            self.clear_bits(word_index, run_mask << (end % BITS));
         }
         end as u32
     }
 
     /// Clears bits of a word, and the summary bits of words that become 0.
-    fn clear(&mut self, mut word_index: usize, mut mask: u64) {
+    fn clear_bits(&mut self, mut word_index: usize, mut mask: u64) {
         for level in &mut self.levels {
             let Some(word) = level.get_mut(word_index) else { return };
             *word &= !mask;
@@ -121,10 +121,11 @@ mod tests {
     fn behaves_like_a_set() {
         for seed in 0..100 {
             let mut rng = TestRng(seed);
-            let (mut set, mut model) = (FreeIds::default(), BTreeSet::new());
-            let most = [3, 64, 65, 5_000, 300_000][seed as usize % 5];
+            let mut set = FreeIds::default();
+            let mut model = BTreeSet::new();
+            let bound = [3, 64, 65, 5_000, 300_000][seed as usize % 5];
             for step in 0..1_000 {
-                let number = rng.below(most) as u32;
+                let number = rng.below(bound) as u32;
                 match rng.below(5) {
                     0..2 => {
                         set.insert(number);
@@ -145,11 +146,11 @@ mod tests {
                         let end = number + rng.below(200) as u32;
                         (number..end).for_each(|number| set.insert(number));
                         model.extend(number..end);
-                        let mut left = end;
-                        while left.checked_sub(1).is_some_and(|last| model.remove(&last)) {
-                            left -= 1;
+                        let mut run_start = end;
+                        while run_start > 0 && model.remove(&(run_start - 1)) {
+                            run_start -= 1;
                         }
-                        assert_eq!(set.remove_trailing(end), left, "seed {seed}, step {step}");
+                        assert_eq!(set.remove_trailing(end), run_start, "seed {seed}, step {step}");
                     }
                 }
                 assert_eq!(set.first(), model.first().copied(), "seed {seed}, step {step}");

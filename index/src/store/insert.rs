@@ -2,7 +2,7 @@
 //! block, or else start a new slab. The blocks of a chain are therefore adjacent even if they are reported one by one.
 //!
 //! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
-//! [`crate::store`].
+//! [`crate::store`]. A *key* is a block hash in a partition; the table finds it by its 64-bit *table hash*.
 
 use crate::digest::EntryDigester;
 use crate::store::memory::OutOfMemory;
@@ -139,12 +139,12 @@ impl Store {
         let (first_hash, _) = blocks.first()?;
         let width = first_hash.len() as u32;
         let target = insertion.tail.and_then(|tail| self.append_target(&tail, &owner, width));
-        let first = target.map_or(0, |target| target.position);
-        let free_positions = slab::max_positions(width) - first;
+        let first_position = target.map_or(0, |target| target.position);
+        let free_positions = slab::max_positions(width) - first_position;
         self.hash_new_blocks(&owner, blocks, free_positions as usize);
         let count = self.table_hashes.len();
         let blocks = blocks.get(..count)?;
-        let used = first + count as u32;
+        let used = first_position + count as u32;
         let shared = Arc::clone(&self.shared);
         let slab_number = match target {
             Some(target) => {
@@ -156,20 +156,21 @@ impl Store {
         };
 
         let slab = Slab::at(&shared.memory, self.record(slab_number)?.granule);
-        for (position, (hash, _)) in (first..).zip(blocks) {
+        for (position, (hash, _)) in (first_position..).zip(blocks) {
             slab.write_hash(position, hash);
         }
+        // For a new slab, `new_slab` has already saved the pre-image.
         if target.is_some() {
             self.save_preimage(slab_number, &slab);
         }
         slab.publish_used(used);
-        let start = SlabPosition { slab: slab_number, position: first };
+        let start = SlabPosition { slab: slab_number, position: first_position };
         self.write_spans(insertion, start, blocks);
 
         // The keys come last, so that a reader that finds a key also finds its hash.
-        for (position, &hash) in (first..used).zip(&self.table_hashes) {
+        for (position, &table_hash) in (first_position..used).zip(&self.table_hashes) {
             // If the table has no memory for the key, lookups miss the entry.
-            let _ = self.keys.insert(&shared, &mut self.allocator, hash, slab.location(position));
+            let _ = self.keys.insert(&shared, &mut self.allocator, table_hash, slab.location(position));
         }
         self.retire_old_buckets();
         insertion.advance_tail(start, blocks);
@@ -180,7 +181,7 @@ impl Store {
     fn append_target(&self, tail: &ChainTail, owner: &OwnerIds, width: u32) -> Option<SlabPosition> {
         let record = self.record(tail.slab)?;
         let shape = self.slab(tail.slab)?.shape();
-        let is_last = tail.position + 1 == shape.used && record.partition == owner.partition_number;
+        let is_last = tail.position + 1 == shape.used && record.partition_number == owner.partition_number;
         let fits = shape.width == width && shape.used < slab::max_positions(width);
         (is_last && fits).then_some(SlabPosition { slab: tail.slab, position: shape.used })
     }
@@ -188,32 +189,32 @@ impl Store {
     /// Fills `self.table_hashes` for up to `limit` leading `blocks` that don't exist yet, have the same width and are
     /// all different. The caller must have checked that the first block doesn't exist.
     fn hash_new_blocks(&mut self, owner: &OwnerIds, blocks: &[Block<'_>], limit: usize) {
-        let hashes = &mut self.table_hashes;
-        hashes.clear();
+        let table_hashes = &mut self.table_hashes;
+        table_hashes.clear();
         let SharedStore { memory, table, .. } = &*self.shared;
         let width = blocks.first().map_or(0, |(hash, _)| hash.len());
         for (hash, _) in blocks.iter().take(limit).take_while(|(hash, _)| hash.len() == width) {
             let table_hash = table.hash(owner.domain, hash);
             table.prefetch(memory, table_hash);
-            hashes.push(table_hash);
+            table_hashes.push(table_hash);
         }
-        if hashes.len() <= 1 {
+        if table_hashes.len() <= 1 {
             return;
         }
 
         let mut seen = SeenHashes::new();
-        seen.insert(0, hashes);
-        let first_known = (1..hashes.len()).find(|&index| {
+        seen.insert(0, table_hashes);
+        for index in 1..table_hashes.len() {
             let (block_hash, _) = blocks[index];
             let is_match = |at: KeyLocation| {
                 let slab = Slab::at(memory, at.granule);
                 slab.partition() == owner.partition && slab.holds(at.position, block_hash)
             };
-            let is_repeated = !seen.insert(index, hashes);
-            is_repeated || table.find(memory, hashes[index], is_match).is_some()
-        });
-        if let Some(index) = first_known {
-            hashes.truncate(index);
+            let is_repeated = !seen.insert(index, table_hashes);
+            if is_repeated || table.find(memory, table_hashes[index], is_match).is_some() {
+                table_hashes.truncate(index);
+                return;
+            }
         }
     }
 
@@ -242,8 +243,8 @@ impl Store {
     /// Points all keys of `old` to their copies in `new`, which begin at position `start`.
     pub(super) fn repoint_keys(&mut self, domain: u64, old: &Slab<'_>, new: &Slab<'_>, start: u32) {
         for position in 0..old.shape().used {
-            let hash = self.shared.table.hash(domain, &old.hash(position));
-            self.keys.repoint(&self.shared, hash, old.location(position), new.location(start + position));
+            let table_hash = self.shared.table.hash(domain, &old.hash(position));
+            self.keys.repoint(&self.shared, table_hash, old.location(position), new.location(start + position));
         }
     }
 
@@ -265,13 +266,13 @@ impl Store {
 
     /// Creates an empty slab, and returns its number.
     fn new_slab(&mut self, owner: &OwnerIds, width: u32, positions: u32) -> Result<u32, OutOfMemory> {
-        let slab_number = self.slabs.next().ok_or(OutOfMemory)?;
+        let slab_number = self.slabs.next_number().ok_or(OutOfMemory)?;
         let granule = self.allocate_slab(slab_number, owner.partition, width, positions)?;
         if let Some(preimages) = &mut self.preimages {
             preimages.save_free(slab_number);
         }
         self.slabs.set_domain(owner.partition_number, owner.domain);
-        self.slabs.insert(SlabRecord { granule, partition: owner.partition_number, held: 0, bytes: 0 });
+        self.slabs.insert(SlabRecord { granule, partition_number: owner.partition_number, held: 0, bytes: 0 });
         Ok(slab_number)
     }
 }

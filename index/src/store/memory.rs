@@ -18,8 +18,10 @@ use std::sync::atomic::{AtomicPtr, AtomicU64, Ordering};
 
 /// Words of a granule.
 pub(crate) const GRANULE_WORDS: usize = 8;
-/// Bytes of a cache line and of a granule.
-pub(crate) const LINE_BYTES: usize = GRANULE_WORDS * size_of::<u64>();
+/// Bytes of a granule.
+pub(crate) const GRANULE_BYTES: usize = GRANULE_WORDS * size_of::<u64>();
+/// Bytes of a cache line.
+pub(crate) const LINE_BYTES: usize = GRANULE_BYTES;
 /// Granules of a chunk.
 pub(crate) const CHUNK_GRANULES: u32 = (CHUNK_WORDS / GRANULE_WORDS) as u32;
 /// Bits of a granule's number. It limits the region to 16 GiB.
@@ -32,7 +34,7 @@ const MAX_CHUNKS: usize = (1 << GRANULE_BITS) / CHUNK_GRANULES as usize;
 /// Returned for addresses outside of all chunks. It stays zero, because the writer stores only to allocated granules.
 static ZERO_LINE: Line = [const { AtomicU64::new(0) }; GRANULE_WORDS];
 
-/// Words of one granule.
+/// The content of a granule, which fills one cache line.
 pub(crate) type Line = [AtomicU64; GRANULE_WORDS];
 
 /// An allocation failed, because the region is exhausted or the size exceeds a chunk.
@@ -58,8 +60,8 @@ impl Memory {
         Self { chunks: Box::new([const { AtomicPtr::new(ptr::null_mut()) }; MAX_CHUNKS]) }
     }
 
-    /// Allocates a chunk of zeroed words and returns its first granule; `None` if it exists, is beyond the limit or
-    /// there is no memory.
+    /// Allocates a chunk of zeroed words and returns its first granule. Returns `None` if the chunk already exists,
+    /// if its number is too high, or if there is no memory.
     pub(crate) fn grow(&self, chunk: u32) -> Option<u32> {
         let chunk_pointer = self.chunks.get(chunk as usize)?;
         if !chunk_pointer.load(Ordering::Acquire).is_null() {
@@ -74,7 +76,7 @@ impl Memory {
         // alignment of `CHUNK_BYTES`, which is enough for `AtomicU64`.
         let words = unsafe { block.add(CHUNK_BYTES) }.cast::<AtomicU64>();
         // Must come before the first write: pages that exist already stay small ones.
-        advise(words, CHUNK_BYTES, Advice::Huge);
+        advise(words, CHUNK_BYTES, Advice::HugePages);
         // SAFETY: the second half of the block has room for `CHUNK_WORDS` words, is aligned for them (see above), and
         // no other thread knows the pointer yet.
         unsafe { words.write_bytes(0, CHUNK_WORDS) };
@@ -143,18 +145,18 @@ impl Memory {
     /// longer need their content: they may read as zeroes from now on. Does nothing unless they form whole pages.
     pub(crate) fn release(&self, granule: u32, granules: u32) {
         let words = self.words(granule, 0, granules as usize * GRANULE_WORDS);
-        advise(words.as_ptr().cast_mut(), size_of_val(words), Advice::Unneeded);
+        advise(words.as_ptr().cast_mut(), size_of_val(words), Advice::Release);
     }
 
     /// Asks the system to back a chunk with small pages. With huge pages it would fill up released parts in the
     /// background.
     pub(crate) fn disable_huge_pages(&self, chunk: u32) {
-        self.advise_chunk(chunk, Advice::Small);
+        self.advise_chunk(chunk, Advice::SmallPages);
     }
 
     /// Asks the system to back a chunk with huge pages again.
     pub(crate) fn enable_huge_pages(&self, chunk: u32) {
-        self.advise_chunk(chunk, Advice::Huge);
+        self.advise_chunk(chunk, Advice::HugePages);
     }
 
     fn advise_chunk(&self, chunk: u32, advice: Advice) {
@@ -197,11 +199,11 @@ pub(crate) fn prefetch<const LINES: usize, T>(value: &T) {
 #[derive(Copy, Clone)]
 enum Advice {
     /// Use huge pages: faster for random access.
-    Huge,
+    HugePages,
     /// Use small pages: parts of the range are released.
-    Small,
+    SmallPages,
     /// Release the physical memory.
-    Unneeded,
+    Release,
 }
 
 #[cfg(all(target_os = "linux", not(miri)))]
@@ -215,9 +217,9 @@ fn advise(words: *mut AtomicU64, bytes: usize, advice: Advice) {
         fn madvise(address: *mut std::ffi::c_void, length: usize, advice: i32) -> i32;
     }
     let advice = match advice {
-        Advice::Huge => MADV_HUGEPAGE,
-        Advice::Small => MADV_NOHUGEPAGE,
-        Advice::Unneeded => MADV_DONTNEED,
+        Advice::HugePages => MADV_HUGEPAGE,
+        Advice::SmallPages => MADV_NOHUGEPAGE,
+        Advice::Release => MADV_DONTNEED,
     };
     if !words.addr().is_multiple_of(PAGE_BYTES) || !bytes.is_multiple_of(PAGE_BYTES) || bytes == 0 {
         return;
@@ -249,7 +251,8 @@ mod tests {
         for granule in [0, 1, CHUNK_GRANULES, 2 * CHUNK_GRANULES, u32::MAX] {
             memory.prefetch(granule);
             memory.prefetch_lines::<3>(granule);
-            let _ = (memory.line(granule), memory.words(granule, usize::MAX / 2, usize::MAX).len());
+            assert_eq!(memory.line(granule)[0].load(Ordering::Relaxed), 0);
+            assert!(memory.words(granule, usize::MAX / 2, usize::MAX).len() <= CHUNK_WORDS);
         }
     }
 
@@ -259,6 +262,7 @@ mod tests {
         memory.grow(0);
         memory.line(64)[0].store(7, Ordering::Relaxed);
         memory.line(128)[0].store(8, Ordering::Relaxed);
+        // Granules 64..128 are one page. The system may or may not zero it.
         memory.release(64, 64);
         assert!([0, 7].contains(&memory.line(64)[0].load(Ordering::Relaxed)));
         assert_eq!(memory.line(128)[0].load(Ordering::Relaxed), 8);
@@ -280,7 +284,8 @@ mod tests {
                 let mut seen = 0;
                 while seen < 3 {
                     let now = memory.line(1)[0].load(Ordering::Acquire);
-                    assert!(now >= seen && memory.line(1)[1].load(Ordering::Relaxed) >= now);
+                    assert!(now >= seen);
+                    assert!(memory.line(1)[1].load(Ordering::Relaxed) >= now);
                     seen = now;
                     std::hint::spin_loop();
                 }

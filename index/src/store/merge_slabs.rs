@@ -19,7 +19,7 @@ const MAX_SHORT_POSITIONS: u32 = 16;
 /// for each block.
 const MAX_COPY_FACTOR: u32 = 4;
 
-/// Slab that a single span of one replica covers completely.
+/// Slab that a single span of one replica covers completely. Only such slabs become *parts* of a merged slab.
 #[derive(Copy, Clone)]
 struct SingleSpanSlab {
     number: u32,
@@ -57,9 +57,9 @@ impl Store {
         let preceding_positions = total_positions(&parts);
         self.push_short_slabs(owner, first, blocks, &mut parts);
 
-        let total = total_positions(&parts);
-        let short_positions = total - preceding_positions;
-        let is_worthwhile = parts.len() > 1 && total <= short_positions * MAX_COPY_FACTOR;
+        let merged_positions = total_positions(&parts);
+        let short_positions = merged_positions - preceding_positions;
+        let is_worthwhile = parts.len() > 1 && merged_positions <= short_positions * MAX_COPY_FACTOR;
         let have_same_accesses = parts.iter().all(|part| part.span.accesses == first.span.accesses);
         if !is_worthwhile || !have_same_accesses {
             return false;
@@ -68,7 +68,8 @@ impl Store {
         self.merge(owner, &parts).is_ok()
     }
 
-    /// Appends the short slabs that `blocks` runs through completely, from `first` on, while `parts` fit into one slab.
+    /// Follows `blocks` from the slab `first` on, and appends each short slab that they match in full to `parts`.
+    /// Stops before `parts` would exceed the largest slab.
     fn push_short_slabs(
         &self,
         owner: &OwnerIds,
@@ -108,7 +109,9 @@ impl Store {
     /// Returns the slab if a single span of `owner` covers it. Pending spans needn't be checked, because only slabs
     /// with many published spans have them.
     fn single_span_slab(&self, owner: &OwnerIds, number: u32) -> Option<SingleSpanSlab> {
-        self.record(number).filter(|record| record.partition == owner.partition_number)?;
+        if self.record(number)?.partition_number != owner.partition_number {
+            return None;
+        }
         let slab = self.slab(number)?;
         let [only] = slab.spans() else { return None };
         let span = span::read(only);
@@ -125,8 +128,8 @@ impl Store {
         for part in parts {
             self.save_preimage(part.number, &Slab::at(&shared.memory, part.granule));
         }
-        let total = total_positions(parts);
-        let granule = self.allocate_slab(oldest.number, owner.partition, oldest.width, total)?;
+        let merged_positions = total_positions(parts);
+        let granule = self.allocate_slab(oldest.number, owner.partition, oldest.width, merged_positions)?;
         let new = Slab::at(&shared.memory, granule);
         self.copy_parts(parts, &new)?;
 
@@ -144,7 +147,7 @@ impl Store {
         }
         if let Some(record) = self.slabs.get_mut(oldest.number) {
             record.granule = granule;
-            record.held = total;
+            record.held = merged_positions;
         }
         Ok(())
     }

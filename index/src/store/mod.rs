@@ -16,6 +16,9 @@
 //!                  [- replica B, seen at 12:05 -]                    positions 0..3
 //! ```
 //!
+//! - A **chain** is the sequence of blocks of one prompt.
+//! - A **partition** is the namespace of a hash: a tenant, a model, a hash scheme and an adapter. Readers know it by
+//!   its *id*, and the writer also by a small, reusable *number*.
 //! - A **slab** holds the hashes. They are appended and never changed.
 //! - A **span** says that one replica holds a range of positions of a slab, and since when.
 //! - A **key** is a hash in a partition. It has one position in one slab; the **table** finds it.
@@ -28,7 +31,7 @@
 //! 2. It finds the first hash of a chain in the table, compares the next hashes with the slab's and reads the spans
 //!    (`chain_lookup`).
 //! 3. The writer changes a published span by storing one word, or writes a copy and publishes its address (`update`).
-//! 4. Replaced memory is reused once no reader is pinned that could still find it (epoch-based reclamation).
+//! 4. Replaced memory is **retired**: it is reused only after all readers that could have found it have unpinned.
 //!
 //! Files, from the bottom up: `memory` (the only unsafe code), `allocator`, `epoch`, `table`, `slab`, `span`,
 //! `slab_directory` (the writer's record of each slab), `insert`, `update`, `merge_slabs`, `split_slabs`,
@@ -95,7 +98,7 @@ use token_changes::TokenChanges;
 const MAX_RETIRED_GRANULES: u64 = 1 << 14;
 
 /// Memory of a slab in its directory and in the heaps that order slabs, on average.
-const SLAB_RECORD_BYTES: u64 = 64;
+const SLAB_OVERHEAD_BYTES: u64 = 64;
 /// Table buckets are prefetched this many hashes in advance.
 const PREFETCH_AHEAD: usize = 4;
 
@@ -171,13 +174,13 @@ impl Store {
         }
     }
 
-    /// Memory of the entries in bytes, without free memory that the allocator keeps. The table counts with its average
-    /// load, because it grows in steps and doesn't shrink when a few keys are removed.
+    /// Memory of the entries in bytes, without free memory that the allocator keeps. Keys are counted at their
+    /// average size, because the table grows in steps and doesn't shrink when a few keys are removed.
     pub(crate) fn bytes(&self) -> u64 {
-        let other_granules = self.retired_granules + self.shared.table.granules();
-        let slab_granules = self.allocator.used_granules().saturating_sub(other_granules);
-        let key_bytes = self.keys.total() * KEY_BYTES;
-        slab_granules * memory::LINE_BYTES as u64 + key_bytes + self.slabs.len() * SLAB_RECORD_BYTES
+        let non_slab_granules = self.retired_granules + self.shared.table.granules();
+        let slab_granules = self.allocator.used_granules().saturating_sub(non_slab_granules);
+        let key_bytes = self.keys.key_count() * KEY_BYTES;
+        slab_granules * memory::GRANULE_BYTES as u64 + key_bytes + self.slabs.len() * SLAB_OVERHEAD_BYTES
     }
 
     /// The part of [`Store::bytes`] that belongs to a domain.
@@ -195,7 +198,7 @@ impl Store {
             granules += self.allocator.rounded(update::array_granules(spans.len));
         }
         let key_bytes = u64::from(shape.used) * KEY_BYTES;
-        let bytes = u64::from(granules) * memory::LINE_BYTES as u64 + key_bytes + SLAB_RECORD_BYTES;
+        let bytes = u64::from(granules) * memory::GRANULE_BYTES as u64 + key_bytes + SLAB_OVERHEAD_BYTES;
         self.slabs.set_bytes(slab_number, u32::try_from(bytes).unwrap_or(u32::MAX));
     }
 
@@ -206,7 +209,7 @@ impl Store {
 
     /// Returns the number of a slab's partition, or `None` if the slab doesn't exist.
     pub(crate) fn partition_of(&self, slab_number: u32) -> Option<u32> {
-        self.record(slab_number).map(|record| record.partition)
+        self.record(slab_number).map(|record| record.partition_number)
     }
 
     fn record(&self, slab_number: u32) -> Option<&SlabRecord> {
@@ -328,7 +331,7 @@ impl Store {
     pub(crate) fn image(&self, slab_number: u32) -> Option<SlabImage> {
         let record = self.record(slab_number)?;
         let slab = self.slab(slab_number)?;
-        Some(SlabImage::of(record.partition, &slab, self.spans(slab_number)))
+        Some(SlabImage::of(record.partition_number, &slab, self.spans(slab_number)))
     }
 
     /// Frees the retired memory that no reader can still use.
@@ -351,7 +354,7 @@ impl Store {
         self.shared.readers.current()
     }
 
-    /// Advances the epoch, see [`epoch::Readers::advance`].
+    /// Advances the epoch. Memory that was retired before the returned epoch can be reused.
     pub(crate) fn advance_epoch(&self) -> u64 {
         self.shared.readers.advance()
     }

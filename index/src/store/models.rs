@@ -47,12 +47,12 @@ fn refresh_after_a_removal_is_never_torn() {
         let writer = {
             let words = Arc::clone(&words);
             thread::spawn(move || {
-                assert!(span::try_change_in_place(&*words, &SPAN.cut(0, 4)));
-                assert!(span::try_change_in_place(&*words, &Span { seen_us: 9, ..SPAN.cut(0, 4) }));
+                assert!(span::try_change_in_place(&*words, &SPAN.with_range(0, 4)));
+                assert!(span::try_change_in_place(&*words, &Span { seen_us: 9, ..SPAN.with_range(0, 4) }));
             })
         };
         let seen = span::read(&*words);
-        let states = [SPAN, SPAN.cut(0, 4), Span { seen_us: 9, ..SPAN.cut(0, 4) }];
+        let states = [SPAN, SPAN.with_range(0, 4), Span { seen_us: 9, ..SPAN.with_range(0, 4) }];
         assert!(states.contains(&seen), "{seen:?}");
         assert!(writer.join().is_ok());
     });
@@ -68,14 +68,14 @@ fn extension_after_a_refresh_is_never_torn() {
             thread::spawn(move || {
                 let mut span = Span { seen_us: 9, ..SPAN };
                 assert!(span::try_change_in_place(&*words, &span));
-                span = span.cut(0, 9);
+                span = span.with_range(0, 9);
                 assert!(span::try_change_in_place(&*words, &span));
-                assert!(span::try_change_in_place(&*words, &span.cut(2, 9)));
+                assert!(span::try_change_in_place(&*words, &span.with_range(2, 9)));
             })
         };
         let seen = span::read(&*words);
         let refreshed = Span { seen_us: 9, ..SPAN };
-        let states = [SPAN, refreshed, refreshed.cut(0, 9), refreshed.cut(2, 9)];
+        let states = [SPAN, refreshed, refreshed.with_range(0, 9), refreshed.with_range(2, 9)];
         assert!(states.contains(&seen), "{seen:?}");
         assert!(writer.join().is_ok());
     });

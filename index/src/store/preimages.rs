@@ -42,11 +42,11 @@ impl SlabImage {
         &self.bytes[at..at + self.width]
     }
 
-    fn words(&self) -> usize {
+    fn word_count(&self) -> usize {
         self.bytes.len() / size_of::<u64>() + self.spans.len() * SPAN_WORDS
     }
 
-    fn entries(&self) -> usize {
+    fn entry_count(&self) -> usize {
         self.spans.iter().map(|span| span.len() as usize).sum()
     }
 }
@@ -96,11 +96,11 @@ impl Preimages {
         }
         let preimage = self.saved.entry(slab_number).or_insert_with(|| {
             let image = copy();
-            self.copied_words += image.as_ref().map_or(0, SlabImage::words);
+            self.copied_words += image.as_ref().map_or(0, SlabImage::word_count);
             Preimage { image, changed_entries: 0 }
         });
-        // However often a slab changes, it counts with at most the entries that it had.
-        let original_entries = preimage.image.as_ref().map_or(0, SlabImage::entries);
+        // The same entries may change repeatedly, so the count is capped at the entries that the slab had.
+        let original_entries = preimage.image.as_ref().map_or(0, SlabImage::entry_count);
         let newly_changed = entries.min(original_entries.saturating_sub(preimage.changed_entries));
         preimage.changed_entries += newly_changed;
         self.changed_entries += newly_changed;

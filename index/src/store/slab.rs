@@ -20,24 +20,24 @@ use crate::store::table::KeyLocation;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Word with the [`SpanArray`].
-const SPANS: usize = 0;
+const SPANS_WORD: usize = 0;
 /// First word of the span in the header.
-const INLINE: usize = 1;
+const INLINE_SPAN_START: usize = 1;
 /// Word with the partition's id.
-const PARTITION: usize = 5;
+const PARTITION_WORD: usize = 5;
 /// Word with the [`Shape`].
-const SHAPE: usize = 6;
+const SHAPE_WORD: usize = 6;
 /// First word of the hashes. It is in the header's cache line, so that a short hash needs no second one.
-const HASHES: usize = 7;
+const HASHES_START: usize = 7;
 
-/// Most positions of a slab: span ends are stored in a byte.
+/// Maximum number of positions of a slab: span ends are stored in a byte.
 pub(super) const MAX_POSITIONS: u32 = 255;
 /// Cache lines of hashes or spans to prefetch. A fixed number avoids an unpredictable branch.
 const PREFETCH_LINES: usize = 9;
 /// Largest slab in granules, header included.
 const MAX_GRANULES: u32 = 64;
 
-/// Decoded [`SHAPE`] word of a slab. The number takes the upper half, and each other field one byte.
+/// Decoded [`SHAPE_WORD`] of a slab. The number takes the upper half, and each other field one byte.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Shape {
     /// Identifies the slab for the writer, even after it has moved.
@@ -67,7 +67,7 @@ impl Shape {
     }
 }
 
-/// Decoded [`SPANS`] word of a slab.
+/// Decoded [`SPANS_WORD`] of a slab.
 #[derive(Copy, Clone, PartialEq, Eq)]
 pub(crate) struct SpanArray {
     /// First granule of the array, unless the span [is inline](Self::is_inline).
@@ -103,20 +103,20 @@ pub(crate) fn words_per_hash(width: u32) -> usize {
     (width as usize).div_ceil(size_of::<u64>())
 }
 
-/// Most positions of a slab whose hashes have this width.
+/// Maximum number of positions of a slab whose hashes have this width.
 pub(crate) fn max_positions(width: u32) -> u32 {
     capacity(MAX_GRANULES, width)
 }
 
 /// Capacity in positions of a slab with this many granules.
 pub(crate) fn capacity(granules: u32, width: u32) -> u32 {
-    let words = (granules * GRANULE_WORDS as u32).saturating_sub(HASHES as u32);
+    let words = (granules * GRANULE_WORDS as u32).saturating_sub(HASHES_START as u32);
     (words / words_per_hash(width).max(1) as u32).min(MAX_POSITIONS)
 }
 
 /// Granules that a slab with this capacity takes.
 pub(crate) fn granules(positions: u32, width: u32) -> u32 {
-    (HASHES as u32 + positions * words_per_hash(width) as u32).div_ceil(GRANULE_WORDS as u32)
+    (HASHES_START as u32 + positions * words_per_hash(width) as u32).div_ceil(GRANULE_WORDS as u32)
 }
 
 /// A handle to a slab in shared memory. Only the writer may change the slab.
@@ -149,19 +149,19 @@ impl<'m> Slab<'m> {
 
     /// Writes the header of a newly allocated slab without spans.
     pub(super) fn init(&self, partition: u64, shape: Shape) {
-        self.header[SPANS].store(SpanArray::EMPTY.encode(), Ordering::Relaxed);
-        self.header[PARTITION].store(partition, Ordering::Relaxed);
-        self.header[SHAPE].store(shape.encode(), Ordering::Relaxed);
+        self.header[SPANS_WORD].store(SpanArray::EMPTY.encode(), Ordering::Relaxed);
+        self.header[PARTITION_WORD].store(partition, Ordering::Relaxed);
+        self.header[SHAPE_WORD].store(shape.encode(), Ordering::Relaxed);
     }
 
     #[inline]
     pub(crate) fn shape(&self) -> Shape {
-        Shape::decode(self.header[SHAPE].load(Ordering::Acquire))
+        Shape::decode(self.header[SHAPE_WORD].load(Ordering::Acquire))
     }
 
     #[inline]
     pub(crate) fn partition(&self) -> u64 {
-        self.header[PARTITION].load(Ordering::Relaxed)
+        self.header[PARTITION_WORD].load(Ordering::Relaxed)
     }
 
     pub(crate) fn number(&self) -> u32 {
@@ -179,31 +179,31 @@ impl<'m> Slab<'m> {
         Allocation { first: self.granule, granules: granules(shape.capacity, shape.width) }
     }
 
-    /// True if `held` positions are less than a third of the slab, which is then worth compacting.
+    /// True if replicas hold less than a third of the positions. `held` is the number that they hold.
     pub(super) fn is_sparse(&self, held: u32) -> bool {
         held * 3 < self.shape().used
     }
 
     #[inline]
     pub(crate) fn span_array(&self) -> SpanArray {
-        SpanArray::decode(self.header[SPANS].load(Ordering::Acquire))
+        SpanArray::decode(self.header[SPANS_WORD].load(Ordering::Acquire))
     }
 
     /// Makes `array` the spans that readers see.
     pub(super) fn publish_span_array(&self, array: SpanArray) {
-        self.header[SPANS].store(array.encode(), Ordering::Release);
+        self.header[SPANS_WORD].store(array.encode(), Ordering::Release);
     }
 
     /// Stores the only span in the header. The slab must be new, so that no reader is reading those words.
     pub(super) fn publish_inline_span(&self, only: &Span) {
-        let (spans, _) = self.header[INLINE..].as_chunks();
+        let (spans, _) = self.header[INLINE_SPAN_START..].as_chunks();
         span::write(&spans[0], only);
         self.publish_span_array(SpanArray { granule: SpanArray::IN_HEADER, len: 1 });
     }
 
     /// Takes over the inline span or the span array of `from`, which this unpublished slab replaces.
     pub(super) fn adopt_spans(&self, from: &Slab<'_>) {
-        copy_words(&from.header[SPANS..PARTITION], &self.header[SPANS..PARTITION]);
+        copy_words(&from.header[SPANS_WORD..PARTITION_WORD], &self.header[SPANS_WORD..PARTITION_WORD]);
     }
 
     /// Spans of the slab, ascending by replica slot, then start.
@@ -211,7 +211,7 @@ impl<'m> Slab<'m> {
     pub(crate) fn spans(&self) -> &'m [SpanWords] {
         let array = self.span_array();
         let words = if array.is_inline() {
-            &self.header[INLINE..INLINE + SPAN_WORDS * array.len.min(1)]
+            &self.header[INLINE_SPAN_START..INLINE_SPAN_START + SPAN_WORDS * array.len.min(1)]
         } else {
             self.memory.words(array.granule, 0, array.len * SPAN_WORDS)
         };
@@ -232,15 +232,15 @@ impl<'m> Slab<'m> {
     #[inline]
     pub(crate) fn prefetch(memory: &Memory, at: KeyLocation, width: usize) {
         memory.prefetch(at.granule);
-        let first = HASHES + at.position as usize * width.div_ceil(size_of::<u64>());
+        let first = HASHES_START + at.position as usize * width.div_ceil(size_of::<u64>());
         memory.prefetch_lines::<PREFETCH_LINES>(at.granule + (first / GRANULE_WORDS) as u32);
     }
 
     /// Words of the hashes from a position on, at most `count` hashes.
     #[inline]
     pub(crate) fn hash_words(&self, position: u32, count: u32, width: u32) -> &'m [AtomicU64] {
-        let hash_len = words_per_hash(width);
-        self.memory.words(self.granule, HASHES + position as usize * hash_len, count as usize * hash_len)
+        let words_each = words_per_hash(width);
+        self.memory.words(self.granule, HASHES_START + position as usize * words_each, count as usize * words_each)
     }
 
     /// Hash at a position.
@@ -270,7 +270,7 @@ impl<'m> Slab<'m> {
 
     /// Makes the first `used` hashes visible to readers.
     pub(super) fn publish_used(&self, used: u32) {
-        self.header[SHAPE].store(Shape { used, ..self.shape() }.encode(), Ordering::Release);
+        self.header[SHAPE_WORD].store(Shape { used, ..self.shape() }.encode(), Ordering::Release);
     }
 
     /// Compares the hashes at two positions, byte by byte.
@@ -292,19 +292,19 @@ impl<'m> Slab<'m> {
 
     /// Number of leading `items` whose hashes equal the slab's hashes from a position on.
     #[inline]
-    pub(crate) fn matching<T>(&self, position: u32, items: &[T], bytes: impl Fn(&T) -> &[u8]) -> u32 {
+    pub(crate) fn matching<T>(&self, position: u32, items: &[T], hash_of: impl Fn(&T) -> &[u8]) -> u32 {
         let shape = self.shape();
         let count = shape.used.saturating_sub(position).min(u32::try_from(items.len()).unwrap_or(u32::MAX));
         let words = self.hash_words(position, count, shape.width);
         // The common widths get unrolled loops.
         let matched = match shape.width {
-            8 => matching_words::<1, T>(words, items, bytes),
-            16 => matching_words::<2, T>(words, items, bytes),
-            32 => matching_words::<4, T>(words, items, bytes),
+            8 => matching_words::<1, T>(words, items, hash_of),
+            16 => matching_words::<2, T>(words, items, hash_of),
+            32 => matching_words::<4, T>(words, items, hash_of),
             width => {
                 let pairs = words.chunks_exact(words_per_hash(width).max(1)).zip(items);
                 let is_same = |(words, item): &(&[AtomicU64], &T)| {
-                    bytes(item).len() == width as usize && is_same_hash(words, bytes(item))
+                    hash_of(item).len() == width as usize && is_same_hash(words, hash_of(item))
                 };
                 pairs.take_while(is_same).count()
             }
@@ -316,11 +316,12 @@ impl<'m> Slab<'m> {
 /// Hashes that are compared without a branch between them.
 const STRIDE: usize = 8;
 
-/// Implements [`Slab::matching`] for hashes of `N` whole words.
+/// Implements [`Slab::matching`] for hashes of `N` whole words. Compares a [`STRIDE`] of hashes at a time until
+/// a stride differs, and the rest one by one.
 #[inline]
-fn matching_words<const N: usize, T>(words: &[AtomicU64], items: &[T], bytes: impl Fn(&T) -> &[u8]) -> usize {
+fn matching_words<const N: usize, T>(words: &[AtomicU64], items: &[T], hash_of: impl Fn(&T) -> &[u8]) -> usize {
     let words = words.as_chunks::<N>().0;
-    let difference = |words: &[AtomicU64; N], item: &T| hash_difference(words, bytes(item));
+    let difference = |words: &[AtomicU64; N], item: &T| hash_difference(words, hash_of(item));
     let strides = words.as_chunks::<STRIDE>().0.iter().zip(items.as_chunks::<STRIDE>().0);
     let is_same = |(words, items): &(&[[AtomicU64; N]; STRIDE], &[T; STRIDE])| {
         let mut differing_bits = 0;
@@ -383,13 +384,10 @@ mod tests {
         memory.grow(0);
         for width in [1, 8, 11] {
             let slab = Slab::at(&memory, 3);
-            slab.header[SHAPE].store(Shape { number: 1, width, capacity: 9, used: 3 }.encode(), Ordering::Relaxed);
+            slab.init(0, Shape { number: 1, width, capacity: 9, used: 3 });
             let hashes = [[1u8; 11], [2; 11], std::array::from_fn(|at| if at == 0 { 1 } else { 3 })];
             for (position, hash) in (0..).zip(&hashes) {
-                let bytes = &hash[..width as usize];
-                for (word, bytes) in slab.hash_words(position, 1, width).iter().zip(bytes.chunks(8)) {
-                    word.store(padded_word(bytes), Ordering::Relaxed);
-                }
+                slab.write_hash(position, &hash[..width as usize]);
             }
             for (a, b) in [(0, 1), (1, 0), (0, 2), (2, 1), (2, 2)] {
                 let bytes = |at: u32| &hashes[at as usize][..width as usize];
@@ -401,15 +399,25 @@ mod tests {
     #[test]
     fn every_hash_width_fits_into_a_slab() {
         for width in 1..=MAX_HASH_BYTES as u32 {
-            let most = max_positions(width);
-            assert!((31..=255).contains(&most), "{width}: {most}");
-            for positions in 1..=most {
+            let limit = max_positions(width);
+            assert!((31..=255).contains(&limit), "{width}: {limit}");
+            for positions in 1..=limit {
                 let granules = granules(positions, width);
-                assert!(granules <= MAX_GRANULES && capacity(granules, width) >= positions, "{width}: {positions}");
+                assert!(granules <= MAX_GRANULES, "{width}: {positions}");
+                assert!(capacity(granules, width) >= positions, "{width}: {positions}");
             }
         }
+    }
+
+    #[test]
+    fn shape_round_trips() {
         let shape = Shape { number: u32::MAX - 1, width: 128, capacity: 255, used: 254 };
         assert_eq!(Shape::decode(shape.encode()), shape);
-        assert_eq!((padded_word(&[1]), padded_word(&[0, 2])), (1, 512));
+    }
+
+    #[test]
+    fn padded_words_are_little_endian() {
+        assert_eq!(padded_word(&[1]), 0x01);
+        assert_eq!(padded_word(&[0, 2]), 0x0200);
     }
 }

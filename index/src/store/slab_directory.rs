@@ -11,8 +11,7 @@ use std::collections::BTreeMap;
 pub(super) struct SlabRecord {
     /// Address of the slab.
     pub(super) granule: u32,
-    /// Number of the partition.
-    pub(super) partition: u32,
+    pub(super) partition_number: u32,
     /// Number of positions that at least one replica holds.
     pub(super) held: u32,
     /// Memory of the slab, as it is counted for its domain.
@@ -26,7 +25,7 @@ impl SlabRecord {
 }
 
 /// The record of a free number. Granule 0 is never allocated, and an `Option` would make each record a quarter larger.
-const FREE: SlabRecord = SlabRecord { granule: 0, partition: 0, held: 0, bytes: 0 };
+const FREE: SlabRecord = SlabRecord { granule: 0, partition_number: 0, held: 0, bytes: 0 };
 /// Spare capacity that is never released, in records.
 const SPARE_RECORDS: usize = 2_048;
 /// Minimum growth of the capacity, in records.
@@ -50,12 +49,12 @@ impl SlabDirectory {
     /// Returns the id of the domain (the tenant and model) to which a slab belongs. The store calls
     /// [`SlabDirectory::set_domain`] before it inserts the first slab of a partition.
     pub(super) fn domain(&self, record: &SlabRecord) -> u64 {
-        self.domains[record.partition as usize]
+        self.domains[record.partition_number as usize]
     }
 
     /// Sets the domain of a partition. Partition numbers are reused, so it replaces an earlier one.
-    pub(super) fn set_domain(&mut self, partition: u32, domain: u64) {
-        let at = partition as usize;
+    pub(super) fn set_domain(&mut self, partition_number: u32, domain: u64) {
+        let at = partition_number as usize;
         if self.domains.len() <= at {
             self.domains.resize(at + 1, 0);
         }
@@ -87,7 +86,7 @@ impl SlabDirectory {
 
     /// Highest number in use plus one.
     pub(super) fn end(&self) -> u32 {
-        // Can't overflow, see `next`.
+        // Can't overflow, see `next_number`.
         self.records.len() as u32
     }
 
@@ -100,12 +99,12 @@ impl SlabDirectory {
     }
 
     /// Number that the next slab will get; `None` if all 32-bit numbers are in use.
-    pub(super) fn next(&self) -> Option<u32> {
+    pub(super) fn next_number(&self) -> Option<u32> {
         let number = self.free.first().unwrap_or_else(|| self.end());
         (number < u32::MAX).then_some(number)
     }
 
-    /// Adds a slab under the number that [`SlabDirectory::next`] returns.
+    /// Adds a slab under the number that [`SlabDirectory::next_number`] returns.
     pub(super) fn insert(&mut self, record: SlabRecord) {
         self.len += 1;
         match self.free.first() {
@@ -149,23 +148,30 @@ mod tests {
 
     #[test]
     fn reuses_the_lowest_number_and_shrinks() {
-        let (mut records, mut model, mut rng) = (SlabDirectory::default(), BTreeMap::new(), TestRng(8));
+        let mut records = SlabDirectory::default();
+        let mut model = BTreeMap::new();
+        let mut rng = TestRng(8);
         for step in 1..60_000u32 {
             let is_growing = step % 30_000 < 16_000;
-            if rng.below(10) < if is_growing { 8 } else { 3 } {
-                let number = records.next().unwrap();
+            let inserts_in_ten = if is_growing { 8 } else { 3 };
+            if rng.below(10) < inserts_in_ten {
+                let number = records.next_number().unwrap();
                 assert!((0..number).rev().take(50).all(|lower| model.contains_key(&lower)), "step {step}");
                 records.insert(SlabRecord { granule: step, ..FREE });
                 assert!(model.insert(number, step).is_none());
             } else if let Some(&number) = model.keys().nth(rng.below(model.len().max(1) as u64) as usize) {
                 assert_eq!(records.remove(number).map(|record| record.granule), model.remove(&number));
-                assert!(records.get(number).is_none() && records.remove(number).is_none());
+                assert!(records.get(number).is_none());
+                assert!(records.remove(number).is_none());
             }
         }
-        assert!(model.iter().all(|(number, granule)| records.get(*number).unwrap().granule == *granule));
+        for (&number, &granule) in &model {
+            assert_eq!(records.get(number).unwrap().granule, granule, "slab {number}");
+        }
         while let Some((number, _)) = model.pop_first() {
             records.remove(number);
         }
-        assert!(records.end() == 0 && records.records.capacity() <= SPARE_RECORDS, "all records are released");
+        assert_eq!(records.end(), 0);
+        assert!(records.records.capacity() <= SPARE_RECORDS, "all records are released");
     }
 }

@@ -1,5 +1,6 @@
 //! A span: one replica holds a range of positions of a slab. All entries of a span have the same last-seen time, tier
-//! and access count, and token counts that grow by a constant step.
+//! and access count, and token counts that grow by a constant step. A *slab* stores adjacent hashes, and a *position*
+//! is the index of a hash in it, see [`crate::store`].
 //!
 //! A span takes four words. A change in place stores a single one of them, and each intermediate state is valid; a
 //! reader loads all words and retries if the range changed meanwhile. So readers never wait for the writer.
@@ -21,7 +22,7 @@ const RANGE: usize = 1;
 /// Word with the base and the step of the token counts.
 const TOKENS: usize = 2;
 /// Word with the tier and the access count.
-const TIER: usize = 3;
+const TIER_AND_ACCESSES: usize = 3;
 
 const START_SHIFT: u32 = 8;
 const SLOT_SHIFT: u32 = 16;
@@ -53,8 +54,8 @@ pub(crate) struct Span {
 
 impl Span {
     /// Token count at a position.
-    pub(crate) fn tokens(&self, at: u32) -> i32 {
-        self.base.wrapping_add(self.step.wrapping_mul(at as i32))
+    pub(crate) fn tokens(&self, position: u32) -> i32 {
+        self.base.wrapping_add(self.step.wrapping_mul(position as i32))
     }
 
     /// A span without positions.
@@ -67,13 +68,19 @@ impl Span {
         self.end - self.start
     }
 
+    /// Highest position. The span must not be empty.
+    #[inline]
+    pub(super) fn last_position(&self) -> u32 {
+        self.end - 1
+    }
+
     /// True if the span covers the position.
-    pub(crate) fn covers(&self, at: u32) -> bool {
-        self.start <= at && at < self.end
+    pub(crate) fn covers(&self, position: u32) -> bool {
+        self.start <= position && position < self.end
     }
 
     /// Same span with another range.
-    pub(crate) fn cut(&self, start: u32, end: u32) -> Self {
+    pub(crate) fn with_range(&self, start: u32, end: u32) -> Self {
         Self { start, end, ..*self }
     }
 
@@ -85,25 +92,25 @@ impl Span {
     /// Returns the part of the span before `position`, if there is any.
     #[inline]
     pub(super) fn part_before(&self, position: u32) -> Option<Self> {
-        (self.start < position).then(|| self.cut(self.start, self.end.min(position)))
+        (self.start < position).then(|| self.with_range(self.start, self.end.min(position)))
     }
 
     /// Returns the part of the span from `position` on, if there is any.
     #[inline]
     pub(super) fn part_from(&self, position: u32) -> Option<Self> {
-        (self.end > position).then(|| self.cut(self.start.max(position), self.end))
+        (self.end > position).then(|| self.with_range(self.start.max(position), self.end))
     }
 
     /// Returns the part of the span within `range`, if there is any.
     #[inline]
     pub(super) fn part_in(&self, range: PositionRange) -> Option<Self> {
-        self.range().intersection(range).map(|part| self.cut(part.start, part.end))
+        self.range().intersection(range).map(|part| self.with_range(part.start, part.end))
     }
 
     /// Returns the same entries, with the same token counts, at the positions from `start` on.
     pub(super) fn moved_to(&self, start: u32) -> Self {
         let base = self.tokens(self.start).wrapping_sub(self.step.wrapping_mul(start as i32));
-        Self { base, ..self.cut(start, start + self.len()) }
+        Self { base, ..self.with_range(start, start + self.len()) }
     }
 
     /// Encodes the [`RANGE`] word.
@@ -190,7 +197,7 @@ fn read_changing_words<W: AtomicWord>(words: &[W; SPAN_WORDS]) -> [u64; SPAN_WOR
     loop {
         let range_word = words[RANGE].load(Ordering::Acquire);
         let seen_us = words[SEEN].load(Ordering::Acquire);
-        let tier_word = words[TIER].load(Ordering::Relaxed);
+        let tier_word = words[TIER_AND_ACCESSES].load(Ordering::Relaxed);
         // If `seen_us` was stored after a change of the range, then the acquire load above makes that change visible
         // here.
         if words[RANGE].load(Ordering::Relaxed) == range_word {
@@ -223,17 +230,17 @@ pub(crate) fn copy<W: AtomicWord>(from: &[W; SPAN_WORDS], to: &[W; SPAN_WORDS]) 
 /// Only the writer may call it.
 pub(crate) fn try_change_in_place<W: AtomicWord>(words: &[W; SPAN_WORDS], new: &Span) -> bool {
     let old = read(words);
-    let is_refreshed = *new == Span { seen_us: new.seen_us, ..old };
-    let is_resized = *new == old.cut(new.start, new.end);
-    let is_accessed = *new == Span { accesses: new.accesses, ..old };
-    if is_refreshed {
+    let only_time_differs = *new == Span { seen_us: new.seen_us, ..old };
+    let only_range_differs = *new == old.with_range(new.start, new.end);
+    let only_accesses_differ = *new == Span { accesses: new.accesses, ..old };
+    if only_time_differs {
         words[SEEN].store(new.seen_us, Ordering::Release);
-    } else if is_resized {
+    } else if only_range_differs {
         let version = (words[RANGE].load(Ordering::Relaxed) >> VERSION_SHIFT).wrapping_add(1);
         words[RANGE].store(new.range_word(version), Ordering::Release);
-    } else if is_accessed {
+    } else if only_accesses_differ {
         // Relaxed is enough: chain matching ignores access counts.
-        words[TIER].store(new.encode()[TIER], Ordering::Relaxed);
+        words[TIER_AND_ACCESSES].store(new.encode()[TIER_AND_ACCESSES], Ordering::Relaxed);
     } else {
         return false;
     }
@@ -270,18 +277,23 @@ mod tests {
         };
         let words: [AtomicU64; 4] = std::array::from_fn(|_| AtomicU64::new(0));
         write(&words, &span);
-        assert_eq!((read(&words), slot(&words)), (span, span.slot));
+        assert_eq!(read(&words), span);
+        assert_eq!(slot(&words), span.slot);
         let Span { slot, start, end, seen_us, tier, .. } = span;
         assert_eq!(read_range(&words), HeldRange { slot, start, end, seen_us, tier });
-        assert_eq!((span.tokens(3), span.len()), (8, 252));
-        let steps = [span.cut(3, 9), span.cut(0, 9), Span { seen_us: 1, ..span.cut(0, 9) }];
-        let steps = steps.into_iter().chain([Span { seen_us: 1, accesses: 3, ..span.cut(0, 9) }]);
-        for new in steps {
+        assert_eq!(span.tokens(3), 8);
+        assert_eq!(span.len(), 252);
+
+        let shortened = span.with_range(3, 9);
+        let extended = span.with_range(0, 9);
+        let refreshed = Span { seen_us: 1, ..extended };
+        let accessed = Span { accesses: 3, ..refreshed };
+        for new in [shortened, extended, refreshed, accessed] {
             assert!(try_change_in_place(&words, &new));
             assert_eq!(read(&words), new);
         }
         let last = read(&words);
-        for new in [Span { tier: 1, ..last }, Span { base: 0, ..last }, Span { seen_us: 2, ..last.cut(1, 9) }] {
+        for new in [Span { tier: 1, ..last }, Span { base: 0, ..last }, Span { seen_us: 2, ..last.with_range(1, 9) }] {
             assert!(!try_change_in_place(&words, &new));
             assert_eq!(read(&words), last);
         }
@@ -289,7 +301,9 @@ mod tests {
 
     #[test]
     fn coldest_tier_is_reported_and_unknown_ones_are_unspecified() {
-        assert!(coldness(1) < coldness(2) && coldness(3) < coldness(4) && coldness(i32::MAX) < coldness(-1));
+        assert!(coldness(1) < coldness(2));
+        assert!(coldness(3) < coldness(4));
+        assert!(coldness(i32::MAX) < coldness(-1));
         for (tier, expected) in [(1, 1), (2, 2), (3, 3), (4, 0), (-1, 0), (i32::MIN, 0), (0, 0)] {
             assert_eq!(reported_tier(coldness(tier)), expected);
         }

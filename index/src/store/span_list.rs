@@ -36,7 +36,7 @@ pub(super) fn cut_into_spans(
         let mut span = Span { slot, start, end: start + 1, seen_us, tier, accesses, base: tokens, step: 0 };
         let mut steps = rest.windows(2).map(|pair| step_between(pair[0], pair[1]));
         if let Some(step) = steps.next().flatten()
-            && let Some(base) = base(tokens, step, start)
+            && let Some(base) = base_tokens(tokens, step, start)
         {
             let equal_steps = 1 + steps.take_while(|&next| next == Some(step)).count();
             span = Span { end: span.end + equal_steps as u32, base, step, ..span };
@@ -56,22 +56,22 @@ fn step_between((previous_hash, previous_tokens): Block<'_>, (hash, tokens): Blo
 }
 
 /// Extrapolates the token count `tokens` at position `at` to position 0. Returns `None` on overflow.
-fn base(tokens: i32, step: i32, at: u32) -> Option<i32> {
+fn base_tokens(tokens: i32, step: i32, at: u32) -> Option<i32> {
     tokens.checked_sub(step.checked_mul(i32::try_from(at).ok()?)?)
 }
 
 /// Appends `span` to `new`. Where it overlaps the `old` spans, it is split and takes their access counts. `old`
 /// must be sorted by position.
 pub(super) fn push_keeping_accesses(span: &Span, old: &[Span], new: &mut Vec<Span>) {
-    let mut next = span.start;
+    let mut rest_start = span.start;
     for overlap in old.iter().filter_map(|old| old.part_in(span.range())) {
-        if next < overlap.start {
-            new.push(span.cut(next, overlap.start));
+        if rest_start < overlap.start {
+            new.push(span.with_range(rest_start, overlap.start));
         }
-        new.push(Span { accesses: overlap.accesses, ..span.cut(overlap.start, overlap.end) });
-        next = overlap.end;
+        new.push(Span { accesses: overlap.accesses, ..span.with_range(overlap.start, overlap.end) });
+        rest_start = overlap.end;
     }
-    new.extend(span.part_from(next));
+    new.extend(span.part_from(rest_start));
 }
 
 /// Joins neighbouring spans that one span can represent. `spans` must be sorted by position, and none may be empty.
@@ -91,14 +91,15 @@ fn joined(slab: &Slab<'_>, left: &Span, right: &Span) -> Option<Span> {
     if left.end != right.start || attributes(left) != attributes(right) {
         return None;
     }
-    let step = right.tokens(right.start).checked_sub(left.tokens(left.end - 1))?;
+    let step = right.tokens(right.start).checked_sub(left.tokens(left.last_position()))?;
     let has_step = |span: &Span| span.len() == 1 || span.step == step;
     if step < 0 || !has_step(left) || !has_step(right) {
         return None;
     }
-    if step == 0 && *slab.hash(right.start) >= *slab.hash(left.end - 1) {
+    // With equal token counts, the hashes must fall to keep the eviction order.
+    if step == 0 && *slab.hash(right.start) >= *slab.hash(left.last_position()) {
         return None;
     }
-    let base = base(left.tokens(left.start), step, left.start)?;
-    Some(Span { base, step, ..left.cut(left.start, right.end) })
+    let base = base_tokens(left.tokens(left.start), step, left.start)?;
+    Some(Span { base, step, ..left.with_range(left.start, right.end) })
 }

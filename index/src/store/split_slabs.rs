@@ -18,7 +18,7 @@ struct SlabPart {
     granule: u32,
     /// The positions of the old slab that the part replaces.
     old_range: PositionRange,
-    /// The positions in `old_range` that have entries. The new position of each is its rank in this set.
+    /// The positions in `old_range` that have entries. The part stores them in order, without gaps.
     kept: PositionSet,
 }
 
@@ -45,11 +45,11 @@ impl Store {
         self.publish_pending_of(slab_number).ok()?;
         let shared = Arc::clone(&self.shared);
         let slab = Slab::at(&shared.memory, self.record(slab_number)?.granule);
-        let middle = middle(&slab)?;
-        let second_number = self.slabs.next()?;
+        let boundary = split_position(&slab)?;
+        let second_number = self.slabs.next_number()?;
         self.save_preimage(slab_number, &slab);
-        let first = self.copy_part(slab_number, &slab, PositionRange::new(0, middle)).ok()?;
-        let Ok(second) = self.copy_part(second_number, &slab, PositionRange::new(middle, slab.shape().used)) else {
+        let first = self.copy_part(slab_number, &slab, PositionRange::new(0, boundary)).ok()?;
+        let Ok(second) = self.copy_part(second_number, &slab, PositionRange::new(boundary, slab.shape().used)) else {
             self.retire_slab(&Slab::at(&shared.memory, first.granule));
             return None;
         };
@@ -118,20 +118,20 @@ impl Store {
 }
 
 /// Position before which about half of the spans start. Both sides have entries. `None` if only one position has any.
-fn middle(slab: &Slab<'_>) -> Option<u32> {
+fn split_position(slab: &Slab<'_>) -> Option<u32> {
     let mut starts_by_position = [0usize; slab::MAX_POSITIONS as usize + 1];
-    let mut last = 0;
+    let mut last_held = 0;
     for span in slab.spans().iter().map(span::read) {
         starts_by_position[span.start as usize] += 1;
         // Published spans are never empty.
-        last = last.max(span.end - 1);
+        last_held = last_held.max(span.last_position());
     }
     let half = slab.spans().len().div_ceil(2);
     let mut spans_before = 0;
-    for position in 1..=last {
+    for position in 1..=last_held {
         spans_before += starts_by_position[position as usize - 1];
         // If most spans start at the last position, that position is split off alone.
-        if spans_before >= half || (spans_before > 0 && position == last) {
+        if spans_before >= half || (spans_before > 0 && position == last_held) {
             return Some(position);
         }
     }

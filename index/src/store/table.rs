@@ -1,11 +1,12 @@
 //! Hash table from keys to slab positions. It is open-addressed, with 4,096 shards that grow and shrink one by one.
 //!
-//! - A bucket is a cache line: seven slots and eight overflow counts. Each counts the keys with certain tags that are
-//!   stored further on because this bucket was full. A search ends at a bucket whose count for its tag is 0, so
-//!   deletions need no tombstones.
-//! - A slot has the address of the key and 28 bits of its hash (the tag). The caller compares the key itself in the
-//!   slab.
-//! - The tag determines the home bucket, so resizing a shard reads no keys.
+//! - A *key* is a block hash in a partition. It is stored in a *slab*, see [`crate::store`]. Here, `hash` always means
+//!   the key's [`Table::hash`].
+//! - A *slot* has the location of a key and 28 bits of its hash, the *tag*. The caller compares the key itself.
+//! - A *bucket* is a cache line with seven slots. A search begins at the key's *home bucket*, which depends only on
+//!   the tag, so resizing a shard reads no keys.
+//! - A bucket also has eight *overflow counts*, of which the tag selects one. An insertion increments the count in each
+//!   full bucket that it passes. A search ends where the count is 0, so deletions need no tombstones.
 //!
 //! One writer changes the table while readers search it. A *granule* is the 64-byte unit in which memory is addressed.
 
@@ -20,11 +21,11 @@ const SHARDS: usize = 1 << SHARD_BITS;
 const TAG_BITS: u32 = 28;
 const TAG_MASK: u64 = (1 << TAG_BITS) - 1;
 /// Slots of a bucket.
-const SLOTS: usize = GRANULE_WORDS - 1;
+const BUCKET_SLOTS: usize = GRANULE_WORDS - 1;
 /// A slot without a key. No key encodes to it, because granule 0 is never allocated.
 const EMPTY_SLOT: u64 = 0;
 /// Word of a bucket with its overflow counts, a byte each.
-const OVERFLOW: usize = SLOTS;
+const OVERFLOW_WORD: usize = BUCKET_SLOTS;
 /// Bits of an encoded [`Shard`] that hold its number of buckets.
 const BUCKET_BITS: u32 = 24;
 /// A shard grows when a larger share of its slots is in use. Keys don't move back when others are removed. With
@@ -42,14 +43,17 @@ const KEY_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 /// Average memory of a key. A bucket of 64 bytes holds between 3.9 and 4.9 keys.
 pub(crate) const KEY_BYTES: u64 = 15;
 
-// A shard can't be larger than a chunk, so it stops growing at four fifths of one or more. By then the table must have
-// room for the keys of the largest index, each with a hash of at least one word.
+// The keys of the largest index must fit into three quarters of the slots.
 const _: () = {
-    let slots = SHARDS as u64 * (CHUNK_GRANULES as u64 * 4 / 5) * SLOTS as u64;
-    assert!(MAX_INDEX_BYTES / (KEY_BYTES + 8) <= slots * 3 / 4);
+    // A shard grows by a quarter and can't exceed a chunk, so it can always reach four fifths of a chunk.
+    let buckets_per_shard = CHUNK_GRANULES as u64 * 4 / 5;
+    let slots = SHARDS as u64 * buckets_per_shard * BUCKET_SLOTS as u64;
+    // Each key also takes at least one word in its slab.
+    let max_keys = MAX_INDEX_BYTES / (KEY_BYTES + 8);
+    assert!(max_keys <= slots * 3 / 4);
 };
 
-/// Address of a key: first granule of its slab, and position.
+/// Location of a key: first granule of its slab, and position.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct KeyLocation {
     pub(crate) granule: u32,
@@ -102,7 +106,7 @@ impl Shard {
     }
 
     fn slots(&self) -> u64 {
-        u64::from(self.buckets) * SLOTS as u64
+        u64::from(self.buckets) * BUCKET_SLOTS as u64
     }
 
     fn allocation(&self) -> Allocation {
@@ -138,14 +142,14 @@ impl Table {
 
     /// Table hash of a block hash. It is seeded, because clients choose the block hashes.
     #[inline]
-    pub(crate) fn hash(&self, domain: u64, hash: &[u8]) -> u64 {
+    pub(crate) fn hash(&self, domain: u64, block_hash: &[u8]) -> u64 {
         let seed = folded_multiply(self.seed ^ domain, SEED_MULTIPLIER);
-        match <[u8; 8]>::try_from(hash) {
+        match <[u8; 8]>::try_from(block_hash) {
             Ok(bytes) => {
                 let mixed = folded_multiply(u64::from_le_bytes(bytes) ^ seed, KEY_MULTIPLIER ^ seed.rotate_left(32));
                 folded_multiply(mixed, seed | 1)
             }
-            Err(_) => xxhash_rust::xxh3::xxh3_64_with_seed(hash, seed),
+            Err(_) => xxhash_rust::xxh3::xxh3_64_with_seed(block_hash, seed),
         }
     }
 
@@ -178,7 +182,7 @@ impl Table {
         candidates(line, tag).next()
     }
 
-    /// Address of a key: the first one with a matching tag that `is_match` accepts.
+    /// Returns the first location that has a matching tag and that `is_match` accepts.
     #[inline]
     pub(crate) fn find(
         &self,
@@ -194,7 +198,7 @@ impl Table {
             if let Some(found) = candidates(line, tag).find(|&at| is_match(at)) {
                 return Some(found);
             }
-            if overflow_count(line[OVERFLOW].load(Ordering::Acquire), tag) == 0 {
+            if overflow_count(line[OVERFLOW_WORD].load(Ordering::Acquire), tag) == 0 {
                 return None;
             }
             bucket = shard.next_bucket(bucket);
@@ -202,7 +206,7 @@ impl Table {
         None
     }
 
-    /// Calls `each` with every address whose tag matches `hash`.
+    /// Calls `each` with every location whose tag matches `hash`.
     pub(crate) fn for_each_candidate(&self, memory: &Memory, hash: u64, mut each: impl FnMut(KeyLocation)) {
         self.find(memory, hash, |location| {
             each(location);
@@ -210,13 +214,13 @@ impl Table {
         });
     }
 
-    /// Calls `each` with every address in a shard.
+    /// Calls `each` with every location in a shard.
     pub(crate) fn scan(&self, memory: &Memory, shard_number: usize, mut each: impl FnMut(KeyLocation)) {
         let Some(word) = self.shards.get(shard_number) else { return };
         let word = word.load(Ordering::Acquire);
         let shard = Shard::decode(word);
         for bucket in 0..shard.buckets {
-            let slots = shard.bucket(memory, bucket)[..SLOTS].iter().map(|word| word.load(Ordering::Acquire));
+            let slots = shard.bucket(memory, bucket)[..BUCKET_SLOTS].iter().map(|word| word.load(Ordering::Acquire));
             for word in slots.filter(|&word| word != EMPTY_SLOT) {
                 each(decode_slot(word));
             }
@@ -234,11 +238,11 @@ impl Table {
     }
 }
 
-/// Addresses in the slots of a bucket that have a tag. Compares all slots at once, since a branch for each can't be
+/// Returns the locations in a bucket that have this tag. Compares all slots at once, since a branch for each can't be
 /// predicted.
 #[inline]
 fn candidates(bucket: &Line, tag: u64) -> impl Iterator<Item = KeyLocation> {
-    let slots: [u64; SLOTS] = std::array::from_fn(|at| bucket[at].load(Ordering::Acquire));
+    let slots: [u64; BUCKET_SLOTS] = std::array::from_fn(|at| bucket[at].load(Ordering::Acquire));
     // Bit `i` is set if slot `i` has the tag. The iterator takes the lowest bit until none is left.
     let mut matching = slots.iter().rev().fold(0u32, |bits, slot| bits << 1 | u32::from(slot & TAG_MASK == tag));
     let with_tag = std::iter::from_fn(move || {
@@ -268,15 +272,15 @@ fn folded_multiply(a: u64, b: u64) -> u64 {
 /// Part of the table that only the writer uses.
 pub(crate) struct TableWriter {
     /// Number of keys in each shard.
-    counts: Vec<u32>,
-    total: u64,
+    keys_per_shard: Vec<u32>,
+    key_count: u64,
     /// Old buckets of resized shards, which readers may still use.
     replaced: Vec<Allocation>,
 }
 
 impl TableWriter {
     pub(crate) fn new() -> Self {
-        Self { counts: vec![0; SHARDS], total: 0, replaced: Vec::new() }
+        Self { keys_per_shard: vec![0; SHARDS], key_count: 0, replaced: Vec::new() }
     }
 
     /// Takes the old buckets of a resized shard. The caller must retire them.
@@ -285,8 +289,8 @@ impl TableWriter {
     }
 
     /// Number of keys.
-    pub(crate) fn total(&self) -> u64 {
-        self.total
+    pub(crate) fn key_count(&self) -> u64 {
+        self.key_count
     }
 
     /// Inserts a key that isn't in the table. Fails if its shard is full and can't grow.
@@ -300,18 +304,18 @@ impl TableWriter {
         let SharedStore { table, memory, .. } = shared;
         let shard_number = shard_of(hash);
         let shard = table.shard(hash);
-        let count = self.counts[shard_number] + 1;
+        let count = self.keys_per_shard[shard_number] + 1;
         if shard.is_overloaded(count) {
             // Grow by a quarter.
             let buckets = shard.buckets * 5 / 4 + 1;
-            let has_grown = rebuild(shared, allocator, shard_number, buckets, &mut self.replaced).is_ok();
+            let has_grown = resize_shard(shared, allocator, shard_number, buckets, &mut self.replaced).is_ok();
             if !has_grown && u64::from(count) >= shard.slots() {
                 return Err(OutOfMemory);
             }
         }
         store_slot(memory, table.shard(hash), encode_slot(location, tag(hash)));
-        self.counts[shard_number] = count;
-        self.total += 1;
+        self.keys_per_shard[shard_number] = count;
+        self.key_count += 1;
         Ok(())
     }
 
@@ -327,19 +331,19 @@ impl TableWriter {
         };
         slot.store(EMPTY_SLOT, Ordering::Release);
         change_overflow(memory, shard, tag(hash), bucket, u64::wrapping_sub);
-        self.counts[shard_number] -= 1;
-        self.total -= 1;
-        let count = self.counts[shard_number];
+        self.keys_per_shard[shard_number] -= 1;
+        self.key_count -= 1;
+        let count = self.keys_per_shard[shard_number];
         if count == 0 {
             table.shards[shard_number].store(Shard::EMPTY, Ordering::Release);
             self.replaced.push(shard.allocation());
         } else if shard.is_underloaded(count) {
             // Without memory, the shard keeps its size.
-            _ = rebuild(shared, allocator, shard_number, count / KEYS_PER_SHRUNK_BUCKET + 1, &mut self.replaced);
+            _ = resize_shard(shared, allocator, shard_number, count / KEYS_PER_SHRUNK_BUCKET + 1, &mut self.replaced);
         }
     }
 
-    /// Changes the address of a key.
+    /// Changes the location of a key.
     pub(crate) fn repoint(&mut self, shared: &SharedStore, hash: u64, old: KeyLocation, new: KeyLocation) {
         let SharedStore { table, memory, .. } = shared;
         let shard = table.shard(hash);
@@ -362,11 +366,11 @@ fn find_slot(memory: &Memory, shard: Shard, word: u64) -> Option<FoundSlot<'_>> 
     let mut bucket = shard.home_bucket(tag);
     for _ in 0..shard.buckets {
         let line = shard.bucket(memory, bucket);
-        let found = line[..SLOTS].iter().find(|slot| slot.load(Ordering::Relaxed) == word);
+        let found = line[..BUCKET_SLOTS].iter().find(|slot| slot.load(Ordering::Relaxed) == word);
         if let Some(slot) = found {
             return Some(FoundSlot { bucket, slot });
         }
-        if overflow_count(line[OVERFLOW].load(Ordering::Relaxed), tag) == 0 {
+        if overflow_count(line[OVERFLOW_WORD].load(Ordering::Relaxed), tag) == 0 {
             return None;
         }
         bucket = shard.next_bucket(bucket);
@@ -374,15 +378,15 @@ fn find_slot(memory: &Memory, shard: Shard, word: u64) -> Option<FoundSlot<'_>> 
     None
 }
 
-/// Changes the overflow counts of a tag from its home bucket up to, but not including, `bucket`. A count that has
-/// reached its maximum stays there until the shard is rebuilt.
-fn change_overflow(memory: &Memory, shard: Shard, tag: u64, bucket: u32, change: fn(u64, u64) -> u64) {
+/// Increments or decrements the overflow counts of a tag, from its home bucket up to but excluding `bucket`. A count
+/// that has reached its maximum stays there until the shard is resized.
+fn change_overflow(memory: &Memory, shard: Shard, tag: u64, bucket: u32, add_or_sub: fn(u64, u64) -> u64) {
     let mut at = shard.home_bucket(tag);
     while at != bucket {
-        let overflow = &shard.bucket(memory, at)[OVERFLOW];
+        let overflow = &shard.bucket(memory, at)[OVERFLOW_WORD];
         let counts = overflow.load(Ordering::Relaxed);
         if overflow_count(counts, tag) < u8::MAX {
-            overflow.store(change(counts, 1 << overflow_shift(tag)), Ordering::Release);
+            overflow.store(add_or_sub(counts, 1 << overflow_shift(tag)), Ordering::Release);
         }
         at = shard.next_bucket(at);
     }
@@ -393,7 +397,8 @@ fn store_slot(memory: &Memory, shard: Shard, word: u64) {
     let tag = word & TAG_MASK;
     let mut bucket = shard.home_bucket(tag);
     for _ in 0..shard.buckets {
-        let free = shard.bucket(memory, bucket)[..SLOTS].iter().find(|slot| slot.load(Ordering::Relaxed) == EMPTY_SLOT);
+        let free =
+            shard.bucket(memory, bucket)[..BUCKET_SLOTS].iter().find(|slot| slot.load(Ordering::Relaxed) == EMPTY_SLOT);
         if let Some(free) = free {
             // The overflow counts come first: otherwise a reader could stop its search before this slot.
             change_overflow(memory, shard, tag, bucket, u64::wrapping_add);
@@ -406,7 +411,7 @@ fn store_slot(memory: &Memory, shard: Shard, word: u64) {
 }
 
 /// Moves a shard to at least `buckets` buckets, and adds its old buckets to `replaced`.
-fn rebuild(
+fn resize_shard(
     shared: &SharedStore,
     allocator: &mut Allocator,
     shard_number: usize,
@@ -425,7 +430,7 @@ fn rebuild(
         }
     }
     for bucket in 0..old.buckets {
-        let slots = old.bucket(memory, bucket)[..SLOTS].iter().map(|word| word.load(Ordering::Relaxed));
+        let slots = old.bucket(memory, bucket)[..BUCKET_SLOTS].iter().map(|word| word.load(Ordering::Relaxed));
         for word in slots.filter(|&word| word != EMPTY_SLOT) {
             store_slot(memory, new, word);
         }
@@ -457,7 +462,9 @@ mod tests {
 
     #[test]
     fn behaves_like_a_map() {
-        let (shared, mut allocator, mut keys) = (SharedStore::new(5), Allocator::new(), TableWriter::new());
+        let shared = SharedStore::new(5);
+        let mut allocator = Allocator::new();
+        let mut keys = TableWriter::new();
         let mut rng = crate::tests::TestRng(8);
         let mut held: BTreeMap<u64, KeyLocation> = BTreeMap::new();
         for step in 0..60_000u64 {
@@ -487,7 +494,7 @@ mod tests {
             }
             let found = shared.table.find(&shared.memory, hash, |at| held.get(&hash) == Some(&at));
             assert_eq!(found, held.get(&hash).copied());
-            assert_eq!(keys.total(), held.len() as u64);
+            assert_eq!(keys.key_count(), held.len() as u64);
         }
         let mut seen = 0;
         (0..shared.table.shards()).for_each(|shard| shared.table.scan(&shared.memory, shard, |_| seen += 1));
@@ -495,31 +502,36 @@ mod tests {
     }
 
     /// A table whose keys are all in the first shard.
-    struct OneShard(SharedStore, Allocator, TableWriter);
+    struct OneShard {
+        shared: SharedStore,
+        allocator: Allocator,
+        keys: TableWriter,
+    }
 
     impl OneShard {
         fn new() -> Self {
-            Self(SharedStore::new(5), Allocator::new(), TableWriter::new())
+            Self { shared: SharedStore::new(5), allocator: Allocator::new(), keys: TableWriter::new() }
         }
 
         fn hash(&self, key: u32) -> u64 {
-            self.0.table.hash(1, &key.to_le_bytes()) >> SHARD_BITS
+            self.shared.table.hash(1, &key.to_le_bytes()) >> SHARD_BITS
         }
 
         fn insert(&mut self, hash: u64, granule: u32) {
-            let Self(shared, allocator, keys) = self;
+            let Self { shared, allocator, keys } = self;
             assert!(keys.insert(shared, allocator, hash, KeyLocation { granule, position: 0 }).is_ok());
         }
 
         fn remove(&mut self, hash: u64, granule: u32) {
-            let Self(shared, allocator, keys) = self;
+            let Self { shared, allocator, keys } = self;
             keys.remove(shared, allocator, hash, KeyLocation { granule, position: 0 });
         }
 
         /// Number of buckets that the search for an absent key reads.
         fn buckets_read(&self, hash: u64) -> usize {
-            let (shard, tag) = (self.0.table.shard(hash), tag(hash));
-            let counts = |bucket| shard.bucket(&self.0.memory, bucket)[OVERFLOW].load(Ordering::Relaxed);
+            let shard = self.shared.table.shard(hash);
+            let tag = tag(hash);
+            let counts = |bucket| shard.bucket(&self.shared.memory, bucket)[OVERFLOW_WORD].load(Ordering::Relaxed);
             let buckets = std::iter::successors(Some(shard.home_bucket(tag)), |&at| Some(shard.next_bucket(at)));
             1 + buckets.take(shard.buckets as usize).take_while(|&at| overflow_count(counts(at), tag) > 0).count()
         }
@@ -527,7 +539,7 @@ mod tests {
 
     #[test]
     fn searches_stay_short_while_keys_are_replaced() {
-        // These sizes span a step of the growth.
+        // The sizes differ by over a quarter, so they cover the loads between two resizes.
         for size in (8_000..10_500).step_by(250) {
             let mut table = OneShard::new();
             for key in 1..5 * size {
@@ -546,9 +558,12 @@ mod tests {
         let mut table = OneShard::new();
         let hash = table.hash(0);
         (1..=400).for_each(|granule| table.insert(hash, granule));
-        // Few enough that the shard isn't rebuilt.
-        (100..=236).for_each(|granule| table.remove(hash, granule));
-        let is_found = |granule: &u32| table.0.table.find(&table.0.memory, hash, |at| at.granule == *granule).is_some();
-        assert!((1..=400).filter(is_found).eq((1..100).chain(237..=400)));
+        // Few enough that the shard isn't resized.
+        let removed = 100..=236;
+        removed.clone().for_each(|granule| table.remove(hash, granule));
+        for granule in 1..=400 {
+            let found = table.shared.table.find(&table.shared.memory, hash, |at| at.granule == granule);
+            assert_eq!(found.is_none(), removed.contains(&granule), "granule {granule}");
+        }
     }
 }

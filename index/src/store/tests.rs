@@ -23,7 +23,7 @@ const TTL_US: u64 = 600;
 impl Store {
     /// Number of keys, including those that no replica holds.
     pub(crate) fn keys(&self) -> u64 {
-        self.keys.total()
+        self.keys.key_count()
     }
 
     /// Number of spans of a slab.

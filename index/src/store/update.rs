@@ -8,7 +8,8 @@
 //! [`OutOfMemory`].
 //!
 //! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
-//! [`crate::store`].
+//! [`crate::store`]. A *key* is a hash in a partition, and counts as a *prefix* while any replica holds it. *Retired*
+//! memory is freed once no reader can still use it.
 
 use crate::digest::EntryDigester;
 use crate::store::allocator::Allocation;
@@ -47,7 +48,7 @@ pub(crate) struct SlabEdit {
     pub(crate) oldest_us: Option<u64>,
     /// Newest last-seen time of the replica in the slab before the change.
     pub(crate) newest_us: Option<u64>,
-    /// Slabs of the replica that were merged into this one before the change.
+    /// Number of the replica's slabs that were merged into this one before the change.
     pub(crate) merged: u32,
     /// True if anything changed.
     pub(crate) changed: bool,
@@ -100,16 +101,17 @@ fn current_spans<'s>(pending: Option<&'s SpansCopy>, slab: &Slab<'s>) -> &'s [Sp
 }
 
 impl Store {
-    /// Replaces the spans of a replica in a slab by those that `change` computes. It may only change positions in
-    /// `range`. `digester`, if given, computes the change of the replica's digest. Returns `None` if the slab
-    /// doesn't exist or there is no memory.
+    /// Replaces the spans of a replica in a slab. Returns `None` if the slab doesn't exist or there is no memory.
+    ///
+    /// `rewrite` receives the old spans and pushes the new ones, which may differ only in `range`. `digester`, if
+    /// given, computes the change of the replica's digest.
     pub(super) fn edit(
         &mut self,
         slab_number: u32,
         slot: u32,
         range: PositionRange,
         digester: Option<&mut EntryDigester>,
-        change: impl FnOnce(&Slab<'_>, &[Span], &mut Vec<Span>),
+        rewrite: impl FnOnce(&Slab<'_>, &[Span], &mut Vec<Span>),
     ) -> Option<SlabEdit> {
         if self.retired_granules > MAX_RETIRED_GRANULES {
             self.reclaim();
@@ -129,13 +131,13 @@ impl Store {
             // A pending copy keeps removed spans as empty spans.
             old.retain(|span| span.len() > 0);
         }
-        change(&slab, &old, &mut new);
+        rewrite(&slab, &old, &mut new);
 
-        let span_change = SpanChange { slot, range, indexes, old: &old, new: &new };
-        let hash_bytes = slab.shape().width;
-        let edit = self.apply_change(slab_number, &slab, &mut pending, &span_change, digester);
+        let change = SpanChange { slot, range, indexes, old: &old, new: &new };
+        let width = slab.shape().width;
+        let edit = self.apply_change(slab_number, &slab, &mut pending, &change, digester);
         if edit.is_some_and(|edit| edit.changed) {
-            self.token_changes.record(hash_bytes, range, &old, &new);
+            self.token_changes.record(width, range, &old, &new);
         }
         self.old_spans = old;
         self.new_spans = new;
@@ -153,10 +155,10 @@ impl Store {
         slab_number: u32,
         slab: &Slab<'_>,
         pending: &mut Option<SpansCopy>,
-        span_change: &SpanChange<'_>,
+        change: &SpanChange<'_>,
         digester: Option<&mut EntryDigester>,
     ) -> Option<SlabEdit> {
-        let &SpanChange { range, old, new, .. } = span_change;
+        let &SpanChange { range, old, new, .. } = change;
         let oldest_us = old.iter().map(|span| span.seen_us).min();
         let newest_us = old.iter().map(|span| span.seen_us).max();
         let mut edit = SlabEdit { slab: slab_number, oldest_us, newest_us, ..SlabEdit::default() };
@@ -165,12 +167,12 @@ impl Store {
         }
         let spans = current_spans(pending.as_ref(), slab);
         if let Some(preimages) = &mut self.preimages {
-            let partition = self.slabs.get(slab_number)?.partition;
-            let copy = || Some(SlabImage::of(partition, slab, spans.iter().map(span::read)));
+            let partition_number = self.slabs.get(slab_number)?.partition_number;
+            let copy = || Some(SlabImage::of(partition_number, slab, spans.iter().map(span::read)));
             preimages.save(slab_number, range.len() as usize, copy);
         }
 
-        span_change.count_into(&mut edit, spans);
+        change.count_into(&mut edit, spans);
         edit.changed = true;
         edit.merged = std::mem::take(&mut self.merged_slabs);
         if let Some(digester) = digester {
@@ -184,12 +186,12 @@ impl Store {
             self.remove_slab(slab_number, slab);
             return Some(edit);
         }
-        self.store_spans(slab, pending, span_change).ok()?;
+        self.store_spans(slab, pending, change).ok()?;
         if let Some(record) = self.slabs.get_mut(slab_number) {
             record.held = held;
         }
         if new.len() > old.len() {
-            let count = pending.as_ref().map_or_else(|| slab.spans().len(), SpansCopy::used);
+            let count = pending.as_ref().map_or_else(|| slab.spans().len(), SpansCopy::non_empty_count);
             edit.grown_span_count = Some(count as u32);
         }
         if edit.prefixes_removed > 0 && self.should_compact(slab, held) {
@@ -219,16 +221,16 @@ impl Store {
         if change.try_in_place(spans) {
             return Ok(());
         }
-        let count = pending.as_ref().map_or(spans.len(), SpansCopy::used);
+        let count = pending.as_ref().map_or(spans.len(), SpansCopy::non_empty_count);
         if count - old.len() + new.len() > MAX_SPANS {
             return Err(OutOfMemory);
         }
         if pending.is_none() {
-            *pending = SpansCopy::if_many(spans);
+            *pending = SpansCopy::new_if_many(spans);
         }
         match pending {
             Some(copy) => copy.replace(slot, change.indexes.clone(), old.len(), new),
-            None => self.publish(slab, change.indexes.clone(), new)?,
+            None => self.publish_spans(slab, change.indexes.clone(), new)?,
         }
         Ok(())
     }
@@ -236,7 +238,7 @@ impl Store {
     /// Sets the length and the spans of a newly allocated slab. Frees the slab on failure.
     pub(super) fn finish_new_slab(&mut self, slab: &Slab<'_>, used: u32, spans: &[Span]) -> Result<(), OutOfMemory> {
         slab.publish_used(used);
-        let published = self.publish(slab, 0..0, spans);
+        let published = self.publish_spans(slab, 0..0, spans);
         if published.is_err() {
             self.allocator.free(&self.shared.memory, slab.granule, slab.allocation().granules);
         }
@@ -244,7 +246,7 @@ impl Store {
     }
 
     /// Replaces the published spans at `indexes` with `new`.
-    fn publish(&mut self, slab: &Slab<'_>, indexes: Range<usize>, new: &[Span]) -> Result<(), OutOfMemory> {
+    fn publish_spans(&mut self, slab: &Slab<'_>, indexes: Range<usize>, new: &[Span]) -> Result<(), OutOfMemory> {
         let is_new_slab = slab.span_array() == SpanArray::EMPTY;
         if is_new_slab && let [only] = new {
             slab.publish_inline_span(only);
@@ -330,14 +332,7 @@ impl Store {
         let bounds = PositionRange::new(ranges.first()?.start, ranges.last()?.end);
         self.edit(slab_number, slot, bounds, digester, |_, old, new| {
             for span in old {
-                let mut next = span.start;
-                for removed in ranges.iter().filter(|range| range.overlaps(span.range())) {
-                    if next < removed.start {
-                        new.push(span.cut(next, removed.start));
-                    }
-                    next = removed.end;
-                }
-                new.extend(span.part_from(next));
+                push_parts_outside(span, ranges, new);
             }
         })
     }
@@ -353,17 +348,7 @@ impl Store {
     ) -> Option<SlabEdit> {
         self.edit(slab_number, slot, range, Some(digester), |slab, old, new| {
             for span in old {
-                let Some(overlap) = span.range().intersection(range) else {
-                    new.push(*span);
-                    continue;
-                };
-                new.extend(span.part_before(overlap.start));
-                let accessed = Span { accesses: span.accesses.saturating_add(count), ..*span };
-                for at in overlap.iter() {
-                    let attributes = if span.tokens(at) == 0 { span } else { &accessed };
-                    new.push(attributes.cut(at, at + 1));
-                }
-                new.extend(span.part_from(overlap.end));
+                push_with_added_accesses(span, range, count, new);
             }
             join(slab, new);
         })
@@ -373,9 +358,39 @@ impl Store {
     pub(super) fn save_preimage(&mut self, slab_number: u32, slab: &Slab<'_>) {
         let Some(preimages) = &mut self.preimages else { return };
         let Some(record) = self.slabs.get(slab_number) else { return };
-        let spans = self.pending.get(slab_number).map_or_else(|| slab.spans(), SpansCopy::words);
-        preimages.save(slab_number, 0, || Some(SlabImage::of(record.partition, slab, spans.iter().map(span::read))));
+        let spans = current_spans(self.pending.get(slab_number), slab);
+        preimages
+            .save(slab_number, 0, || Some(SlabImage::of(record.partition_number, slab, spans.iter().map(span::read))));
     }
+}
+
+/// Appends the parts of `span` that are outside the sorted `ranges` to `new`.
+#[inline]
+fn push_parts_outside(span: &Span, ranges: &[PositionRange], new: &mut Vec<Span>) {
+    let mut rest_start = span.start;
+    for removed in ranges.iter().filter(|range| range.overlaps(span.range())) {
+        if rest_start < removed.start {
+            new.push(span.with_range(rest_start, removed.start));
+        }
+        rest_start = removed.end;
+    }
+    new.extend(span.part_from(rest_start));
+}
+
+/// Appends `span` to `new`, changed as [`Store::add_accesses`] describes. Each entry in `range` gets its own span.
+#[inline]
+fn push_with_added_accesses(span: &Span, range: PositionRange, count: u32, new: &mut Vec<Span>) {
+    let Some(overlap) = span.range().intersection(range) else {
+        new.push(*span);
+        return;
+    };
+    new.extend(span.part_before(overlap.start));
+    let accessed = Span { accesses: span.accesses.saturating_add(count), ..*span };
+    for position in overlap.iter() {
+        let source = if span.tokens(position) == 0 { span } else { &accessed };
+        new.push(source.with_range(position, position + 1));
+    }
+    new.extend(span.part_from(overlap.end));
 }
 
 /// Granules of a span array.

@@ -1,7 +1,8 @@
 //! Limit of the work of one lookup. A small request can name blocks that thousands of replicas hold, and the same block
 //! many times.
 //!
-//! A *slab* stores adjacent hashes, and a *span* is a range of their positions that one replica holds.
+//! A *slab* stores adjacent hashes, and a *span* is a range of their positions that one replica holds. A *chain* is
+//! the sequence of block hashes that is looked up.
 
 use crate::limits::{MAX_CHAIN_BLOCKS, MAX_SPANS_READ};
 use crate::store::positions::{PositionRange, PositionSet};
@@ -10,7 +11,7 @@ use std::collections::BTreeMap;
 /// Check for an interruption each time this many spans have been read, which takes 0.1 to 0.2 ms.
 const SPANS_PER_CHECK: usize = 1 << 16;
 /// Number of matched ranges that are tracked without an allocation.
-const LISTED_RANGES: usize = 8;
+const INLINE_RANGES: usize = 8;
 
 /// Returns the part of a chain that may be looked up.
 pub(crate) fn truncate_chain<B>(hashes: &[B]) -> &[B] {
@@ -53,7 +54,7 @@ impl<'i> WorkLimit<'i> {
     /// Records that the chain continues with `count` positions of a slab. Returns how many of them precede the first
     /// position that was already matched, since a repeated hash ends a match.
     #[inline]
-    pub(crate) fn count_until_repeat(&mut self, slab: u32, position: u32, count: u32) -> u32 {
+    pub(crate) fn match_until_repeat(&mut self, slab: u32, position: u32, count: u32) -> u32 {
         self.matched.add(slab, position, count)
     }
 }
@@ -67,38 +68,38 @@ struct MatchedRange {
 /// Ranges of slab positions that a chain has matched.
 #[derive(Default)]
 struct MatchedRanges {
-    /// The first ranges, of which `listed_len` are in use.
-    listed: [MatchedRange; LISTED_RANGES],
-    listed_len: usize,
+    /// The first ranges, of which `inline_len` are in use.
+    inline: [MatchedRange; INLINE_RANGES],
+    inline_len: usize,
     /// The positions of all further ranges, by slab.
-    more: BTreeMap<u32, PositionSet>,
+    overflow: BTreeMap<u32, PositionSet>,
 }
 
 impl MatchedRanges {
-    /// See [`WorkLimit::count_until_repeat`].
+    /// See [`WorkLimit::match_until_repeat`].
     #[inline]
     fn add(&mut self, slab: u32, position: u32, count: u32) -> u32 {
         let wanted = PositionRange::new(position, position + count);
         let mut end = wanted.end;
-        for earlier in self.listed.iter().take(self.listed_len) {
+        for earlier in self.inline.iter().take(self.inline_len) {
             if earlier.slab == slab && earlier.range.overlaps(wanted) {
                 end = end.min(earlier.range.start.max(position));
             }
         }
         let range = PositionRange::new(position, end);
-        match self.listed.get_mut(self.listed_len) {
+        match self.inline.get_mut(self.inline_len) {
             Some(free) => {
                 *free = MatchedRange { slab, range };
-                self.listed_len += 1;
+                self.inline_len += 1;
                 range.len()
             }
-            None => self.add_to_map(slab, range),
+            None => self.add_to_overflow(slab, range),
         }
     }
 
     #[cold]
-    fn add_to_map(&mut self, slab: u32, wanted: PositionRange) -> u32 {
-        let matched = self.more.entry(slab).or_default();
+    fn add_to_overflow(&mut self, slab: u32, wanted: PositionRange) -> u32 {
+        let matched = self.overflow.entry(slab).or_default();
         let first_repeat = wanted.iter().find(|&position| matched.contains(position));
         let range = PositionRange::new(wanted.start, first_repeat.unwrap_or(wanted.end));
         *matched = matched.union(PositionSet::of_range(range));
@@ -111,8 +112,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finds_repeated_positions_in_the_list_and_in_the_map() {
-        for fillers in [0, LISTED_RANGES as u32] {
+    fn finds_repeated_positions_inline_and_in_the_overflow() {
+        for fillers in [0, INLINE_RANGES as u32] {
             let mut ranges = MatchedRanges::default();
             for slab in 0..fillers {
                 assert_eq!(ranges.add(1_000 + slab, 0, 1), 1);
@@ -126,17 +127,22 @@ mod tests {
     }
 
     #[test]
-    fn limits_spans_and_asks_for_interruptions() {
-        let asked = std::cell::Cell::new(0);
-        let count = || {
-            asked.set(asked.get() + 1);
-            asked.get() > 3
+    fn checks_for_an_interruption_periodically() {
+        let checks = std::cell::Cell::new(0);
+        let is_interrupted = || {
+            checks.set(checks.get() + 1);
+            checks.get() > 3
         };
-        let mut limit = WorkLimit::new(&count);
-        let read = (0..).take_while(|_| limit.charge_spans(1_000)).count();
-        assert_eq!((asked.get(), read * 1_000 / SPANS_PER_CHECK), (4, 4));
+        let mut limit = WorkLimit::new(&is_interrupted);
+        let charges = (0..).take_while(|_| limit.charge_spans(1_000)).count();
+        assert_eq!(checks.get(), 4);
+        assert_eq!(charges * 1_000 / SPANS_PER_CHECK, 4);
+    }
+
+    #[test]
+    fn limits_the_spans_read() {
         let mut limit = WorkLimit::new(&|| false);
-        let read = (0..).take_while(|_| limit.charge_spans(1_000)).count();
-        assert_eq!(read, MAX_SPANS_READ / 1_000);
+        let charges = (0..).take_while(|_| limit.charge_spans(1_000)).count();
+        assert_eq!(charges, MAX_SPANS_READ / 1_000);
     }
 }

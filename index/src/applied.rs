@@ -17,9 +17,9 @@ pub enum BatchOutcome {
 /// Number of entries that were evicted or expired. The *cap* is the limit on the entries of the whole index.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct EvictionCounts {
-    /// Entries of LRU tenants, evicted at the cap.
+    /// Entries of LRU tenants, evicted at the cap or at a quota's limit on entries.
     pub lru_cap: u64,
-    /// Entries of LFU tenants, evicted at the cap.
+    /// Entries of LFU tenants, evicted at the cap or at a quota's limit on entries.
     pub lfu_cap: u64,
     /// Expired entries of LRU tenants.
     pub lru_ttl: u64,

@@ -47,7 +47,7 @@ pub struct Update {
 /// Prefixes that a replica holds in one adapter and tier: the blocks of a chain, then single hashes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct EntryGroup {
-    /// Adapter; empty for the default partition.
+    /// Adapter; empty for the base model.
     pub adapter: Arc<str>,
     /// Storage tier as reported. Unspecified (0) was already replaced by 1.
     pub tier: i32,
@@ -61,12 +61,12 @@ pub struct EntryGroup {
 #[derive(Clone, Debug, PartialEq, Default, Serialize, Deserialize)]
 pub struct SingleHashes {
     hashes: PackedHashes,
-    tokens: Vec<TokenRun>,
+    tokens: Vec<PrefixLengthRun>,
 }
 
 /// Run of single hashes whose token counts differ by a constant step, as those of neighbouring blocks do.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct TokenRun {
+struct PrefixLengthRun {
     first: i32,
     step: i32,
     len: u32,
@@ -76,7 +76,7 @@ struct TokenRun {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Chain {
     hashes: PackedHashes,
-    counts: Vec<CountRun>,
+    counts: Vec<BlockSizeRun>,
 }
 
 /// Hashes in one byte string.
@@ -92,7 +92,7 @@ pub struct PackedHashes {
 
 /// Run of consecutive blocks with equal token counts.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CountRun {
+pub struct BlockSizeRun {
     /// Tokens of each block.
     pub tokens: i32,
     /// Number of blocks.
@@ -102,14 +102,14 @@ pub struct CountRun {
 impl PackedHashes {
     /// Packs hashes. Returns `None` if one is longer than 255 bytes.
     pub fn pack<B: AsRef<[u8]>>(hashes: &[B]) -> Option<Self> {
-        let first = hashes.first().map_or(0, |hash| hash.as_ref().len());
-        let is_uniform = first != 0 && hashes.iter().all(|hash| hash.as_ref().len() == first);
+        let first_width = hashes.first().map_or(0, |hash| hash.as_ref().len());
+        let is_uniform = first_width != 0 && hashes.iter().all(|hash| hash.as_ref().len() == first_width);
         let mut bytes = Vec::with_capacity(hashes.iter().map(|hash| hash.as_ref().len()).sum());
         for hash in hashes {
             bytes.extend_from_slice(hash.as_ref());
         }
         if is_uniform {
-            return Some(Self { width: u8::try_from(first).ok()?, widths: Vec::new(), bytes });
+            return Some(Self { width: u8::try_from(first_width).ok()?, widths: Vec::new(), bytes });
         }
         let widths = hashes.iter().map(|hash| u8::try_from(hash.as_ref().len()).ok()).collect::<Option<Vec<u8>>>()?;
         Some(Self { width: MIXED_WIDTHS, widths, bytes })
@@ -171,7 +171,7 @@ impl SingleHashes {
     pub fn push(&mut self, hash: &[u8], tokens: i32) {
         self.hashes.push(hash);
         if !self.tokens.last_mut().is_some_and(|run| run.try_extend(tokens)) {
-            self.tokens.push(TokenRun { first: tokens, step: 0, len: 1 });
+            self.tokens.push(PrefixLengthRun { first: tokens, step: 0, len: 1 });
         }
     }
 
@@ -187,7 +187,7 @@ impl SingleHashes {
 
     /// Iterates over the hashes and their token counts. A count that overflows is returned as negative.
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], i32)> + '_ {
-        let tokens = self.tokens.iter().flat_map(|run| (0..run.len).map(|at| run.at(at).unwrap_or(INVALID_TOKENS)));
+        let tokens = self.tokens.iter().flat_map(|run| (0..run.len).map(|i| run.get(i).unwrap_or(INVALID_TOKENS)));
         self.hashes.iter().zip(tokens)
     }
 }
@@ -203,7 +203,7 @@ impl<'h> FromIterator<(&'h [u8], i32)> for SingleHashes {
     }
 }
 
-impl TokenRun {
+impl PrefixLengthRun {
     /// Appends a token count. Returns false if it doesn't continue the run.
     fn try_extend(&mut self, tokens: i32) -> bool {
         if self.len == 1 {
@@ -211,7 +211,7 @@ impl TokenRun {
             let Some(step) = tokens.checked_sub(self.first) else { return false };
             self.step = step;
         }
-        let continues = self.len < u32::MAX && self.at(self.len) == Some(tokens);
+        let continues = self.len < u32::MAX && self.get(self.len) == Some(tokens);
         if continues {
             self.len += 1;
         }
@@ -219,7 +219,7 @@ impl TokenRun {
     }
 
     /// Token count at a position; `None` if it exceeds 32 bits.
-    fn at(&self, position: u32) -> Option<i32> {
+    fn get(&self, position: u32) -> Option<i32> {
         i32::try_from(i64::from(self.first) + i64::from(self.step) * i64::from(position)).ok()
     }
 }
@@ -251,9 +251,9 @@ impl EntryGroup {
         self.chain.is_none() && !self.singles.is_empty()
     }
 
-    /// Length of the adapter's name in bytes, or 0 if the group `before` shares its allocation.
-    pub fn adapter_bytes(&self, before: Option<&Self>) -> usize {
-        let is_shared = before.is_some_and(|before| Arc::ptr_eq(&before.adapter, &self.adapter));
+    /// Length of the adapter's name in bytes, or 0 if the `previous` group shares its allocation.
+    pub fn adapter_bytes(&self, previous: Option<&Self>) -> usize {
+        let is_shared = previous.is_some_and(|previous| Arc::ptr_eq(&previous.adapter, &self.adapter));
         if is_shared { 0 } else { self.adapter.len() }
     }
 
@@ -261,7 +261,7 @@ impl EntryGroup {
     pub fn estimated_bytes(&self) -> usize {
         let SingleHashes { hashes, tokens } = &self.singles;
         let chain = self.chain.as_ref().map_or(0, Chain::packed_bytes);
-        let singles = hashes.packed_bytes() + tokens.len() * size_of::<TokenRun>();
+        let singles = hashes.packed_bytes() + tokens.len() * size_of::<PrefixLengthRun>();
         size_of::<Self>() + chain + singles
     }
 }
@@ -307,11 +307,11 @@ impl Chain {
         if hashes.len() != counts.len() || hashes.is_empty() {
             return None;
         }
-        let mut runs: Vec<CountRun> = Vec::new();
+        let mut runs: Vec<BlockSizeRun> = Vec::new();
         for &tokens in counts {
             match runs.last_mut() {
                 Some(run) if run.tokens == tokens && run.repeat < u32::MAX => run.repeat += 1,
-                _ => runs.push(CountRun { tokens, repeat: 1 }),
+                _ => runs.push(BlockSizeRun { tokens, repeat: 1 }),
             }
         }
         Some(Self { hashes: PackedHashes::pack(hashes)?, counts: runs })
@@ -329,18 +329,18 @@ impl Chain {
 
     /// Packed size in bytes, for queue limits.
     pub fn packed_bytes(&self) -> usize {
-        self.hashes.packed_bytes() + self.counts.len() * size_of::<CountRun>()
+        self.hashes.packed_bytes() + self.counts.len() * size_of::<BlockSizeRun>()
     }
 
     /// Checks a chain from any source: 1 to `max_blocks` blocks, hashes of 1 to `max_hash_bytes` bytes, and a token
     /// count that isn't negative for each.
     pub fn is_valid(&self, max_hash_bytes: usize, max_blocks: usize) -> bool {
         let blocks = self.len();
-        let counted: u64 = self.counts.iter().map(|run| u64::from(run.repeat)).sum();
+        let sized_blocks: u64 = self.counts.iter().map(|run| u64::from(run.repeat)).sum();
         let valid_hashes = self.hashes.iter().filter(|hash| (1..=max_hash_bytes).contains(&hash.len())).count();
         (1..=max_blocks).contains(&blocks)
             && valid_hashes == blocks
-            && counted == blocks as u64
+            && sized_blocks == blocks as u64
             && self.counts.iter().all(|run| run.tokens >= 0)
     }
 
@@ -434,8 +434,7 @@ pub struct EngineDelta {
     pub epoch: u64,
     /// Number of the report within the epoch, starting at 1.
     pub sequence: u64,
-    /// Start of the [period](crate::period) in which the blocks before the new ones were reported; 0 if that is
-    /// unknown.
+    /// Start of the [period](crate::period) in which the ancestors of the new blocks were reported; 0 if unknown.
     pub period_us: u64,
     /// True if the cache was emptied. Applies first.
     pub is_cleared: bool,
@@ -460,7 +459,7 @@ pub struct Heartbeat {
     pub is_cache_incomplete: bool,
     /// Blocks that the engine has stored in about the last minute.
     pub stored_blocks: u32,
-    /// The stored blocks that its producer couldn't report, because the blocks before them are unknown.
+    /// How many of `stored_blocks` the producer couldn't report, because their ancestors are unknown.
     pub unplaced_blocks: u32,
     /// Stats of the engine, if they are known.
     pub stats: Option<Stats>,

@@ -54,10 +54,10 @@ pub(crate) struct EntryFields<'a> {
 
 /// Digest of one visible entry.
 pub(crate) fn entry(replica: &NameHash, partition: &NameHash, fields: &EntryFields<'_>) -> u128 {
-    let mut digest = EntryDigester::new(replica, partition);
-    digest.set_attributes(fields.last_seen_us, fields.tier, fields.accesses);
+    let mut digester = EntryDigester::new(replica, partition);
+    digester.set_attributes(fields.last_seen_us, fields.tier, fields.accesses);
     let little_endian_word = |bytes: &[u8]| bytes.iter().rev().fold(0, |word, &byte| (word << 8) | u64::from(byte));
-    digest.entry(fields.tokens, fields.hash.chunks(8).map(little_endian_word), fields.hash.len())
+    digester.entry(fields.tokens, fields.hash.chunks(8).map(little_endian_word), fields.hash.len())
 }
 
 /// Computes the digests of entries of one replica in one partition. Encodes the fields that they share only once.
@@ -95,7 +95,7 @@ impl EntryDigester {
     }
 
     /// Digest of an entry. `hash` has the bytes of its hash as little-endian words, the last padded with zeros; `width`
-    /// is its length.
+    /// is the length of the hash in bytes.
     #[inline]
     pub(crate) fn entry(&mut self, tokens: i32, hash: impl Iterator<Item = u64>, width: usize) -> u128 {
         self.bytes[TOKENS_FIELD].copy_from_slice(&tokens.to_le_bytes());
@@ -216,6 +216,7 @@ pub(crate) fn policy(tenant: &str, policy: &TenantPolicy) -> u128 {
     encode_optional(&mut bytes, policy.minimum_matched_tokens.map(i32::to_le_bytes));
     encode_optional(&mut bytes, policy.routing_floor_score.map(|score| score.to_bits().to_le_bytes()));
     encode_optional(&mut bytes, policy.lookup_timeout_ms.map(u32::to_le_bytes));
+    // The format encodes the eviction policy as an optional value that is always present.
     encode_optional(&mut bytes, Some([u8::from(policy.eviction == EvictionPolicy::Lfu)]));
     encode_optional(&mut bytes, policy.affinity_routing.map(|on| [u8::from(on)]));
     let strategy = policy.strategy.map(|strategy| {
@@ -251,7 +252,8 @@ mod tests {
     /// The expected values were computed from docs/index/formats.md with the reference implementation of xxHash.
     #[test]
     fn version_1_never_changes() {
-        let (replica, partition) = (replica("tenant", "model", "replica"), partition("vllm", "sql"));
+        let replica = replica("tenant", "model", "replica");
+        let partition = partition("vllm", "sql");
         let hash = &[0xde, 0xad, 0xbe, 0xef];
         let fields = EntryFields { hash, last_seen_us: 1_000_007, tokens: 48, tier: 2, accesses: 5 };
         assert_eq!(entry(&replica, &partition, &fields), 0xbfc3_79df_3dd3_61f1_3fca_de6b_e0ff_fa3d);

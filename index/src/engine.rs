@@ -83,15 +83,15 @@ impl Registration {
     }
 }
 
-/// Whether a registered engine is recommended.
+/// Status of a registered engine. Unless the engine is active, its replica is hidden from lookups.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum EngineStatus {
     /// The engine reports.
     #[default]
     Active,
-    /// The leader has heard nothing for too long. The replica is not recommended until its next report.
+    /// The leader has heard nothing for too long. The replica is hidden until its next report.
     Silent,
-    /// The engine said that it stops. The replica is not recommended until its next report.
+    /// The engine has announced its shutdown. The replica is hidden until its next report.
     Leaving,
 }
 
@@ -100,10 +100,10 @@ pub enum EngineStatus {
 pub struct EngineState {
     /// Number of the last report that was applied; 0 before the first one.
     pub sequence: u64,
-    /// Cluster time of the last report or registration in microseconds, or the start of its silence.
-    /// In a [`crate::View`], heartbeats count too.
+    /// Cluster time of the last report or registration in microseconds. For a silent engine, the time at which it fell
+    /// silent. In a [`crate::View`], a heartbeat counts as a report.
     pub last_report_us: u64,
-    /// Whether the replica is recommended.
+    /// Whether the engine is active.
     pub status: EngineStatus,
 }
 

@@ -1,4 +1,5 @@
-//! The order in which the entries of registered engines are evicted.
+//! The order in which the entries of registered engines are evicted when the index reaches its *cap*, the maximum
+//! number of entries. A *producer* is the process that reports the blocks of an engine.
 //!
 //! A chain matches only from its beginning, so a block must stay at least as long as the blocks after it. Evicting by
 //! the time of the report would do the opposite, since the beginning of a prompt is reported first. So the index
@@ -18,7 +19,7 @@ pub(crate) const REGISTERED: u64 = 1 << 63;
 /// traffic, because producers report the prompts in use again in each period.
 const PERIODS_PER_CAP: u64 = 4;
 /// A period with evictions ends after this many microseconds.
-const MAX_EVICTING_US: u64 = 60_000_000;
+const MAX_PERIOD_WITH_EVICTIONS_US: u64 = 60_000_000;
 /// The `period_us` of a logged report that names no period. It is earlier than the start of any period.
 const NO_PERIOD: u64 = 0;
 
@@ -47,7 +48,7 @@ impl Period {
         let age_us = time_us.saturating_sub(self.start_us);
         let has_cap = max_entries > 0;
         let has_added_enough = has_cap && self.added >= max_entries.div_ceil(PERIODS_PER_CAP);
-        let is_overdue = self.has_evictions && age_us >= MAX_EVICTING_US;
+        let is_overdue = self.has_evictions && age_us >= MAX_PERIOD_WITH_EVICTIONS_US;
         // The start identifies a period, so the next period must start later.
         if (has_added_enough && age_us > 0) || is_overdue {
             *self = Self { start_us: time_us, full_us: self.full_us, ..Self::default() };

@@ -43,7 +43,7 @@ pub struct ReplicaName {
     pub model: String,
     /// Replica id.
     pub replica: String,
-    /// Number of the ALL_CLEARED event that cleared these entries; `None` if they are visible.
+    /// Sequence number of the ALL_CLEARED event that cleared these entries; `None` if they are visible.
     pub cleared: Option<u64>,
 }
 
@@ -149,7 +149,7 @@ pub(crate) struct PageEntry<'p> {
 
 impl EntryPage {
     /// Calls `visit` for every entry of the page. Returns an error if the page is invalid.
-    pub(crate) fn each<'p>(
+    pub(crate) fn for_each_entry<'p>(
         &'p self,
         mut visit: impl FnMut(PageEntry<'p>) -> Result<(), RowError>,
     ) -> Result<(), RowError> {
@@ -172,26 +172,26 @@ impl EntryPage {
     /// Calls `visit` for each chain: consecutive entries that can be written together. It receives the first entry,
     /// and the hash and token count of every entry in the chain, in a buffer that it may change. Returns an error if
     /// the page is invalid.
-    pub(crate) fn each_chain<'p>(
+    pub(crate) fn for_each_chain<'p>(
         &'p self,
         mut visit: impl FnMut(&PageEntry<'p>, &mut Vec<(&'p [u8], i32)>) -> Result<(), RowError>,
     ) -> Result<(), RowError> {
-        let mut first: Option<PageEntry<'p>> = None;
+        let mut chain_start: Option<PageEntry<'p>> = None;
         let mut blocks = Vec::new();
-        self.each(|entry| {
+        self.for_each_entry(|entry| {
             if !is_valid_hash(entry.hash) || entry.tokens < 0 {
                 return Err(RowError::InvalidEntry);
             }
             let last_tokens = blocks.last().map_or(0, |(_, tokens)| *tokens);
-            if let Some(ended) = first.take_if(|first| !entry.continues(first.run, last_tokens)) {
+            if let Some(ended) = chain_start.take_if(|first| !entry.continues(first.run, last_tokens)) {
                 visit(&ended, &mut blocks)?;
                 blocks.clear();
             }
             blocks.push((entry.hash, entry.tokens));
-            first.get_or_insert(entry);
+            chain_start.get_or_insert(entry);
             Ok(())
         })?;
-        first.map_or(Ok(()), |first| visit(&first, &mut blocks))
+        chain_start.map_or(Ok(()), |first| visit(&first, &mut blocks))
     }
 }
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Feature level from which entries have weights, and the names of a tenant are limited.
+/// Feature level from which entries have weights, and the memory for each tenant's names is limited.
 pub const FEATURE_LEVEL: u32 = 2;
 /// Bytes of an entry whose memory wasn't measured.
 pub const USUAL_ENTRY_BYTES: u64 = 32;

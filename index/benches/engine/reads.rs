@@ -56,7 +56,7 @@ impl Reader {
         };
         if self.is_borrowed {
             let (view, now_us) = (&self.view, NOW_US + later_us);
-            return view.with_answer_unless(&request, now_us, &self.config, &mut self.scratch, &|| false, |answer| {
+            return view.with_answer(&request, now_us, &self.config, &mut self.scratch, &|| false, |answer| {
                 answer.scores().map(|score| black_box(score).matched_tokens as usize & 1 | 1).sum()
             });
         }

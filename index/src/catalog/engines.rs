@@ -51,7 +51,7 @@ impl SizeGroup {
 /// All registered engines by tenant, model and replica.
 #[derive(Default)]
 pub(crate) struct EngineCatalog {
-    all: BTreeMap<Arc<ReplicaId>, Arc<SharedEngine>>,
+    by_id: BTreeMap<Arc<ReplicaId>, Arc<SharedEngine>>,
     /// The engines with a known block size, sorted by scope and then by size.
     size_groups: Vec<SizeGroup>,
     /// All engines, sorted by scope and then by replica.
@@ -73,37 +73,37 @@ pub struct EngineSummary {
 
 impl EngineCatalog {
     pub(crate) fn get(&self, id: &ReplicaId) -> Option<&Arc<SharedEngine>> {
-        self.all.get(id)
+        self.by_id.get(id)
     }
 
     /// Returns a copy in which these engines are added or replaced.
     pub(crate) fn with(&self, engines: Vec<(RegisteredEngine, EngineState)>) -> Self {
-        let mut all = self.all.clone();
+        let mut by_id = self.by_id.clone();
         for (engine, state) in engines {
             let id = Arc::new(engine.registration.id.clone());
             let state = ArcSwap::from_pointee(state);
             let heartbeat = ArcSwapOption::empty();
-            all.insert(id, Arc::new(SharedEngine { engine, state, heartbeat }));
+            by_id.insert(id, Arc::new(SharedEngine { engine, state, heartbeat }));
         }
-        Self::new(all)
+        Self::new(by_id)
     }
 
     /// Returns a copy without these engines.
     pub(crate) fn without<'i>(&self, ids: impl Iterator<Item = &'i ReplicaId>) -> Self {
-        let mut all = self.all.clone();
+        let mut by_id = self.by_id.clone();
         for id in ids {
-            all.remove(id);
+            by_id.remove(id);
         }
-        Self::new(all)
+        Self::new(by_id)
     }
 
-    fn new(all: BTreeMap<Arc<ReplicaId>, Arc<SharedEngine>>) -> Self {
-        let size_groups = group_by_size(all.values());
-        let mut by_scope: Vec<_> = all.values().cloned().collect();
+    fn new(by_id: BTreeMap<Arc<ReplicaId>, Arc<SharedEngine>>) -> Self {
+        let size_groups = group_by_size(by_id.values());
+        let mut by_scope: Vec<_> = by_id.values().cloned().collect();
         // The sort is stable, so the engines of a scope stay sorted by replica.
         by_scope.sort_by(|a, b| a.scope().cmp(&b.scope()));
-        let bytes = all.values().map(|engine| engine.registration().counted_bytes()).sum();
-        Self { all, size_groups, by_scope, bytes }
+        let bytes = by_id.values().map(|engine| engine.registration().counted_bytes()).sum();
+        Self { by_id, size_groups, by_scope, bytes }
     }
 
     /// Memory of a tenant's registrations.
@@ -112,11 +112,11 @@ impl EngineCatalog {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.all.len()
+        self.by_id.len()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<SharedEngine>> {
-        self.all.values()
+        self.by_id.values()
     }
 
     /// Engines of a tenant, of all models.
@@ -140,7 +140,7 @@ impl EngineCatalog {
     /// Iterates over all engines from this tenant and model on. The empty name sorts first.
     fn starting_at(&self, tenant: &str, model: &str) -> impl Iterator<Item = &Arc<SharedEngine>> {
         let first = ReplicaId { tenant: tenant.to_owned(), model: model.to_owned(), replica: String::new() };
-        self.all.range(first..).map(|(_, engine)| engine)
+        self.by_id.range(first..).map(|(_, engine)| engine)
     }
 
     /// The groups of a scope, ascending by block size.
@@ -166,7 +166,7 @@ impl EngineCatalog {
         let first = update.entries.first()?;
         let reference =
             self.reference(ScopeNames { tenant: &update.tenant, model: &update.model, scheme: &update.scheme })?;
-        let engine = &reference.id().replica;
+        let reference_name = &reference.id().replica;
         let (hash, tokens) = match &first.chain {
             Some(chain) => chain.blocks().next()?,
             None => first.singles.iter().next()?,
@@ -174,7 +174,8 @@ impl EngineCatalog {
         let width = hash.len();
         if width != HASH_BYTES {
             return Some(format!(
-                "hashes of {} have {width} bytes, but those of {engine} have {HASH_BYTES}; lookups can't match both",
+                "hashes of {} have {width} bytes, but those of {reference_name} have {HASH_BYTES}; \
+                 lookups can't match both",
                 update.replica
             ));
         }
@@ -184,7 +185,8 @@ impl EngineCatalog {
             return None;
         }
         Some(format!(
-            "blocks of {} have {tokens} tokens, but those of {engine} have {block_tokens}; lookups by hashes can't match both",
+            "blocks of {} have {tokens} tokens, but those of {reference_name} have {block_tokens}; \
+             lookups by hashes can't match both",
             update.replica
         ))
     }
@@ -250,7 +252,7 @@ impl SharedEngine {
         ScopeNames { tenant: &id.tenant, model: &id.model, scheme: &info.scheme }
     }
 
-    /// Tokens of a block; `None` until the engine has sent an event, which the registration stores as 0.
+    /// Tokens of a block; `None` until the engine has sent an event. The registration stores `None` as 0.
     fn block_tokens(&self) -> Option<u32> {
         let tokens = self.registration().info.block_tokens;
         (tokens > 0).then_some(tokens)

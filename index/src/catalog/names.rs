@@ -2,7 +2,7 @@
 //!
 //! An item's `number` is its index in the writer's state, and is reused. Its `id` is never reused. The entries of a
 //! cleared replica are *dead* until they are purged, and all other entries are *visible*. The replica of an inactive
-//! engine is *hidden*: it keeps its entries, but lookups don't return it.
+//! engine is *hidden*: lookups don't return it, although its entries still count as visible.
 
 use crate::catalog::live_stats::LiveStats;
 use crate::catalog::pressure_cell::PressureCell;
@@ -173,7 +173,7 @@ impl ReplicaSlots {
     }
 
     /// Replica in a slot, even if it is hidden.
-    pub(crate) fn get_any(&self, slot: u32) -> Option<&Arc<Replica>> {
+    pub(crate) fn get_including_hidden(&self, slot: u32) -> Option<&Arc<Replica>> {
         self.get(slot).map(|sorted| &sorted.replica).or_else(|| self.hidden.get(&slot))
     }
 
@@ -182,7 +182,7 @@ impl ReplicaSlots {
         self.hidden.contains_key(&slot)
     }
 
-    /// All replicas, also those that lookups must not return.
+    /// All replicas, including hidden ones.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<Replica>> {
         self.sorted.iter().map(|sorted| &sorted.replica).chain(self.hidden.values())
     }
@@ -193,7 +193,7 @@ impl ReplicaSlots {
         self.by_order(self.order(slot)?)
     }
 
-    /// Makes a replica visible in its slot, and replaces any other replica there.
+    /// Puts a replica in its slot, where lookups find it. Replaces any replica in that slot, hidden or not.
     pub(crate) fn insert(&mut self, replica: &Arc<Replica>) {
         self.remove(replica.slot);
         // The cast is lossless, because there are fewer than 2^32 slots.
@@ -313,7 +313,7 @@ impl Partition {
 /// are purged; a new report creates a new one.
 pub(crate) struct Replica {
     pub(crate) number: u32,
-    /// Slot of the replica in its domain. Spans refer to replicas by slot.
+    /// Slot of the replica in its domain. The store refers to replicas by slot.
     pub(crate) slot: u32,
     pub(crate) domain: Arc<Domain>,
     pub(crate) name: Arc<str>,

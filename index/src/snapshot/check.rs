@@ -62,7 +62,7 @@ impl RecordDigest {
             page.replicas.iter().map(|name| digest::replica(&name.tenant, &name.model, &name.replica)).collect();
         let partitions: Vec<NameHash> =
             page.partitions.iter().map(|name| digest::partition(&name.scheme, &name.adapter)).collect();
-        page.each(|entry| {
+        page.for_each_entry(|entry| {
             // Cleared entries only wait to be purged, and are no longer part of the digest.
             if entry.replica.cleared.is_some() {
                 return Ok(());
@@ -75,7 +75,7 @@ impl RecordDigest {
                 tier: run.tier,
                 accesses: run.accesses,
             };
-            // `each` has checked both indexes.
+            // `for_each_entry` has checked both indexes.
             self.add(digest::entry(&replicas[run.replica as usize], &partitions[run.partition as usize], &fields));
             Ok(())
         })

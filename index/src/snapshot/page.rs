@@ -1,7 +1,8 @@
 //! Groups entries into pages. Consecutive entries that only differ in their hash and a constant step of the token
 //! count are stored as one run. The blocks of a chain lie side by side in the store, so most runs are long.
 //!
-//! The store refers to replicas and partitions by *number*, and to the replica of a span by its *slot* in the domain.
+//! A *slab* stores adjacent hashes, and a *span* is a range of them that one replica holds. The store refers to
+//! replicas and partitions by *number*, and to the replica of a span by its *slot* in the *domain* (tenant and model).
 //! A page lists the names that it uses, and refers to them by *index*.
 
 use crate::block_hash::BlockHash;
@@ -15,8 +16,9 @@ use std::sync::Arc;
 
 /// Size at which a page is finished. Half the limit leaves room for any single entry.
 const PAGE_BYTES: usize = MAX_RECORD_BYTES / 2;
-/// Upper bounds of the encoded size of a [`ReplicaName`] and a [`PartitionName`], without their text.
+/// Upper bound of the encoded size of a [`ReplicaName`], without its text.
 const REPLICA_OVERHEAD_BYTES: usize = 40;
+/// Upper bound of the encoded size of a [`PartitionName`], without its text.
 const PARTITION_OVERHEAD_BYTES: usize = 24;
 
 /// A replica as it was when the snapshot began.
@@ -50,7 +52,7 @@ pub(crate) struct PageBuilder<'n> {
     records: &'n mut Vec<SnapshotRecord>,
     replicas: Vec<ReplicaName>,
     partitions: Vec<PartitionName>,
-    /// Indexes into `replicas` and `partitions`, by the writer's numbers.
+    /// Indexes into `replicas` and `partitions`, by the store's numbers.
     replica_indexes: BTreeMap<u32, u32>,
     partition_indexes: BTreeMap<u32, u32>,
     runs: Vec<EntryRun>,
@@ -103,7 +105,7 @@ impl<'n> PageBuilder<'n> {
             self.bytes += size_of::<EntryRun>();
         }
         let hash = slab.hash(position);
-        // One more byte may be needed for the length.
+        // One more byte may be needed for the length of the hash.
         self.bytes += hash.len() + 1;
         self.hashes.push(BlockHash::new(hash));
         if self.bytes >= PAGE_BYTES {

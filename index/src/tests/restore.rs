@@ -49,7 +49,7 @@ fn entries(index: &mut Index) -> Entries {
     let mut entries = Entries::new();
     for record in records(index) {
         let SnapshotRecord::Entries(page) = record else { continue };
-        let walked = page.each(|entry| {
+        let walked = page.for_each_entry(|entry| {
             let name = entry.replica.clone();
             if name.cleared.is_none() && name.tenant != PROBE {
                 let id = ReplicaId { tenant: name.tenant, model: name.model, replica: name.replica };
@@ -109,8 +109,8 @@ fn a_restore_replaces_all_entries_but_those_of_registered_engines() {
         apply(&mut index, 0, Command::SetPolicy(PolicySet::default()));
         let view = index.view();
         let mut expected = entries(&mut index);
-        expected.retain(|(id, ..)| view.epoch(id).is_some());
-        expected.extend(entries(&mut backup).into_iter().filter(|(id, ..)| view.epoch(id).is_none()));
+        expected.retain(|(id, ..)| view.epoch_and_cluster_id(id).is_some());
+        expected.extend(entries(&mut backup).into_iter().filter(|(id, ..)| view.epoch_and_cluster_id(id).is_none()));
         for step in steps(&mut backup) {
             apply(&mut index, 0, step);
         }

@@ -83,7 +83,7 @@ enum Limit {
     PerCaller(usize),
 }
 
-/// A part of a [`Budget`], which is returned when this value is dropped.
+/// A part of a [`Budget`], which is released when this value is dropped.
 #[derive(Debug)]
 pub struct Charge<C: Clone + Eq + Hash> {
     usage: Arc<Mutex<CallerUsage<C>>>,
@@ -145,11 +145,17 @@ mod tests {
 
     #[test]
     fn each_caller_leaves_a_share_for_the_next() {
-        let mut caller_usage = CallerUsage::default();
-        let shares =
-            ["a", "b", "c"].map(|caller| (0..).take_while(|_| caller_usage.add_within_share(&caller, 1, 32)).count());
-        assert_eq!((shares, caller_usage.total(), caller_usage.largest()), ([16, 8, 4], 28, Some((&"a", 16))));
-        ["a", "b", "c"].iter().for_each(|caller| caller_usage.remove(caller, 16));
-        assert_eq!((caller_usage.total(), caller_usage.largest()), (0, None));
+        let mut usage = CallerUsage::default();
+        for (caller, share) in [("a", 16), ("b", 8), ("c", 4)] {
+            let added = (0..).take_while(|_| usage.add_within_share(&caller, 1, 32)).count();
+            assert_eq!(added, share, "{caller}");
+        }
+        assert_eq!(usage.total(), 28);
+        assert_eq!(usage.largest(), Some((&"a", 16)));
+        for caller in ["a", "b", "c"] {
+            usage.remove(&caller, 16);
+        }
+        assert_eq!(usage.total(), 0);
+        assert_eq!(usage.largest(), None);
     }
 }

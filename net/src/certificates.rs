@@ -1,5 +1,5 @@
 //! Certificates of the ports that use TLS: read from files, reloaded when they change. Connections are accepted and
-//! opened in [`crate::tls`].
+//! opened in [`crate::tls`]. The *node port* serves the other nodes of the cluster and its operators.
 
 use crate::handshakes::{FailingHandshakes, Handshakes};
 use crate::reload::{LoadError, Reloadable};
@@ -15,14 +15,14 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 /// A renewal is overdue when the remaining validity is below the certificate's lifetime divided by this number. Tools
 /// such as cert-manager renew it earlier, when a third remains.
-const NOTICE_DIVISOR: i64 = 10;
+const RENEWAL_MARGIN_DIVISOR: i64 = 10;
 /// A renewal is never overdue while more than this time remains.
-const MAX_NOTICE_SECONDS: i64 = 14 * 24 * 3_600;
+const MAX_RENEWAL_MARGIN_SECONDS: i64 = 14 * 24 * 3_600;
 
 /// Position of the CA among a port's files, after the certificate and the key.
-const CA_FILE: usize = 2;
+const CA_FILE_INDEX: usize = 2;
 
-/// A reload has replaced the files of a port with too few.
+/// A required file is missing from the list that a reload has supplied.
 #[derive(Debug, thiserror::Error)]
 enum MissingFile {
     #[error("no certificate and key")]
@@ -39,8 +39,10 @@ pub struct PortConfigs {
     pub client_roots: Option<RootCertStore>,
     /// When the files were loaded.
     pub loaded_at: Instant,
+    /// For connections to the port itself.
     server: Arc<ServerConfig>,
-    /// For HTTP ports that share the certificate of the gRPC port, but ask for no client certificate.
+    /// For HTTP ports that share the certificate of the gRPC port, but ask for no client certificate. Only the
+    /// gRPC port has one; the other ports use `server` for HTTP.
     http: Option<Arc<ServerConfig>>,
     /// For connections to other nodes; only the node port has one.
     client: Option<Arc<ClientConfig>>,
@@ -73,7 +75,7 @@ impl PortCertificates {
         files.extend(client_ca.map(|path| FlagFile { flag: "tls-client-ca-file", path }));
         Self::open(files, |contents| {
             let identity = parse_identity(contents)?;
-            let client_roots = contents.get(CA_FILE).map(parse_ca).transpose()?;
+            let client_roots = contents.get(CA_FILE_INDEX).map(parse_ca).transpose()?;
             let http = Some(server_config(identity.clone(), None, ALPN_HTTP)?);
             Ok(PortConfigs { http, ..PortConfigs::new(identity, client_roots, ALPN_GRPC)? })
         })
@@ -106,7 +108,7 @@ impl PortCertificates {
         ];
         Self::open(files, |contents| {
             let identity = parse_identity(contents)?;
-            let ca = contents.get(CA_FILE).ok_or(MissingFile::Ca)?;
+            let ca = contents.get(CA_FILE_INDEX).ok_or(MissingFile::Ca)?;
             let roots = parse_ca(ca)?;
             identity.verify(roots.clone()).map_err(|error| ca.error(error))?;
             let client = Some(client_config(roots.clone(), Some(identity.clone()), Some(ALPN_GRPC))?);
@@ -144,7 +146,7 @@ impl PortCertificates {
         })
     }
 
-    /// Applies `choose` to the current configurations for each connection.
+    /// Returns a [`PortTls`] that calls `choose` with the current configurations for each accepted connection.
     pub fn port_tls(&self, choose: impl Fn(&PortConfigs) -> AcceptConfig + Send + Sync + 'static) -> PortTls {
         let configs = self.configs.clone();
         PortTls { server: Arc::new(move || choose(&configs.current())), handshakes: self.handshakes.clone() }
@@ -152,7 +154,10 @@ impl PortCertificates {
 
     /// Returns the configuration of the node port and of connections to other nodes; `None` for other ports.
     pub fn node_tls(&self) -> Option<NodeTls> {
-        self.configs.current().client.as_ref()?;
+        let is_node_port = self.configs.current().client.is_some();
+        if !is_node_port {
+            return None;
+        }
         let configs = self.configs.clone();
         let client = move || configs.current().client.clone().expect("a reload builds the same configurations");
         Some(NodeTls { port: self.server_tls(), client: Arc::new(client) })
@@ -165,11 +170,11 @@ impl PortCertificates {
 
     /// If the renewal of the certificate is overdue, returns the seconds until it expires. They are negative after the
     /// expiry.
-    pub fn seconds_left_if_overdue(&self) -> Option<i64> {
+    pub fn seconds_left_if_renewal_overdue(&self) -> Option<i64> {
         let Identity { not_before, not_after, .. } = self.configs.current().identity;
-        let notice_seconds = ((not_after - not_before) / NOTICE_DIVISOR).min(MAX_NOTICE_SECONDS);
-        let remaining_seconds = not_after - unix_seconds();
-        (remaining_seconds <= notice_seconds).then_some(remaining_seconds)
+        let margin_seconds = ((not_after - not_before) / RENEWAL_MARGIN_DIVISOR).min(MAX_RENEWAL_MARGIN_SECONDS);
+        let seconds_left = not_after - unix_seconds();
+        (seconds_left <= margin_seconds).then_some(seconds_left)
     }
 
     /// Returns the number of failed handshakes since the start.
@@ -222,7 +227,7 @@ mod tests {
     use std::time::Duration;
 
     /// Writes a self-signed certificate that is valid for a range of hours from now.
-    fn write(dir: &Path, hours: Range<i64>) {
+    fn write_certificate(dir: &Path, hours: Range<i64>) {
         let time = |hours: i64| {
             date_time_ymd(1970, 1, 1) + Duration::from_secs((unix_seconds() + 3_600 * hours).unsigned_abs())
         };
@@ -239,18 +244,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = |name| dir.path().join(name);
         let trust = || std::fs::copy(path("cert"), path("ca")).unwrap();
-        write(dir.path(), -100..1);
+        write_certificate(dir.path(), -100..1);
         trust();
         let port = PortCertificates::node(path("cert"), path("key"), path("ca")).unwrap();
         for (hours, expected) in [(-2..-1, "expired"), (1..9, "isn't valid yet"), (-1..9, "own certificate")] {
-            write(dir.path(), hours);
+            write_certificate(dir.path(), hours);
             port.configs.reload();
-            assert!(port.configs.error().unwrap().to_string().contains(expected), "{expected}");
-            assert!(port.seconds_left_if_overdue().is_some());
+            let error = port.configs.error().unwrap().to_string();
+            assert!(error.contains(expected), "{error:?} lacks {expected:?}");
+            assert!(port.seconds_left_if_renewal_overdue().is_some());
         }
         trust();
         port.configs.reload();
         assert!(port.configs.error().is_none());
-        assert_eq!(port.seconds_left_if_overdue(), None);
+        assert_eq!(port.seconds_left_if_renewal_overdue(), None);
     }
 }

@@ -1,7 +1,7 @@
 //! Connection limit of a port.
 //!
-//! A connection is *unauthorized* until it has had a request with valid credentials. The constructor of a limiter
-//! selects what happens at the limit:
+//! A connection is *unauthorized* until it has had a request with valid credentials. From then on it belongs to a
+//! *caller*, which identifies those credentials. The constructor of a limiter selects what happens at the limit:
 //!
 //! - [`ConnectionLimiter::new`] rejects the new connection. It suits gRPC, whose clients try another node.
 //! - [`ConnectionLimiter::evicting_largest_caller`] suits gRPC with tokens, where no caller may lock out the others.
@@ -85,7 +85,7 @@ struct ConnectionState {
     requests: AtomicUsize,
     /// Open HTTP/2 streams. It changes only under the lock of [`Connections`].
     streams: AtomicUsize,
-    /// The caller of the first authorized request.
+    /// The caller of the first authorized request. Unset while the connection is unauthorized.
     caller: OnceLock<u64>,
     remote_addr: SocketAddr,
     certificate_name: OnceLock<String>,
@@ -126,21 +126,26 @@ impl Connections {
         let has_many_unauthorized = self.unauthorized.len() > self.len() / UNAUTHORIZED_DIVISOR;
         let victim = match at_limit {
             AtLimit::Reject => None,
-            AtLimit::EvictOldest => {
-                let mut older_half = self.unauthorized.values().take(self.len().div_ceil(2));
-                older_half.find(|state| state.is_idle()).or(oldest_unauthorized)
-            }
+            AtLimit::EvictOldest => self.first_idle_in_older_half().or(oldest_unauthorized),
             AtLimit::EvictLargestCaller | AtLimit::EvictUnauthorized if has_many_unauthorized => oldest_unauthorized,
-            AtLimit::EvictLargestCaller => {
-                let (largest, _) = self.by_caller.largest()?;
-                self.authorized.values().rfind(|state| state.caller.get() == Some(largest))
-            }
-            AtLimit::EvictUnauthorized => {
-                let idle = self.authorized.values().filter(|state| state.is_idle());
-                idle.min_by_key(|state| *state.idle_since.lock()).or(oldest_unauthorized)
-            }
+            AtLimit::EvictLargestCaller => self.newest_of_largest_caller(),
+            AtLimit::EvictUnauthorized => self.longest_idle_authorized().or(oldest_unauthorized),
         };
         victim.map(|state| state.id)
+    }
+
+    /// Searches the unauthorized connections from the oldest, up to half the number of all connections.
+    fn first_idle_in_older_half(&self) -> Option<&Arc<ConnectionState>> {
+        self.unauthorized.values().take(self.len().div_ceil(2)).find(|state| state.is_idle())
+    }
+
+    fn newest_of_largest_caller(&self) -> Option<&Arc<ConnectionState>> {
+        let (largest, _) = self.by_caller.largest()?;
+        self.authorized.values().rfind(|state| state.caller.get() == Some(largest))
+    }
+
+    fn longest_idle_authorized(&self) -> Option<&Arc<ConnectionState>> {
+        self.authorized.values().filter(|state| state.is_idle()).min_by_key(|state| *state.idle_since.lock())
     }
 
     /// Returns the id of the oldest unauthorized connection with several streams, other than `requester_id`.
@@ -149,11 +154,12 @@ impl Connections {
         others.find(|state| state.streams.load(Ordering::Relaxed) > 1).map(|state| state.id)
     }
 
-    /// Evicts a connection that has streams. They stop counting now, although they end a little later.
+    /// Evicts a connection with several streams. Its extra streams are released now, although they end a little later.
     fn evict_with_streams(&mut self, id: u64) {
         if let Some(victim) = self.remove(id) {
             victim.eviction.cancel();
-            self.extra_streams -= victim.streams.swap(0, Ordering::Relaxed) - 1;
+            let extra_streams = victim.streams.swap(0, Ordering::Relaxed) - 1;
+            self.extra_streams -= extra_streams;
         }
     }
 }
@@ -188,7 +194,7 @@ impl ConnectionLimiter {
     }
 
     /// Accepts up to `limit` connections. At the limit, it evicts the oldest connection without a
-    /// [caller](ConnectionSlot::charge_to). If there are few of those, it evicts the newest connection of the caller
+    /// [caller](ConnectionSlot::authorize_as). If there are few of those, it evicts the newest connection of the caller
     /// with the most connections.
     pub fn evicting_largest_caller(limit: usize) -> Self {
         Self { at_limit: AtLimit::EvictLargestCaller, ..Self::new(limit) }
@@ -201,12 +207,12 @@ impl ConnectionLimiter {
     }
 
     /// Number of open connections.
-    pub fn open(&self) -> u64 {
+    pub fn open_count(&self) -> u64 {
         (self.limit - self.free.available_permits()) as u64
     }
 
     /// Number of connections that were closed because of the limit.
-    pub fn closed(&self) -> u64 {
+    pub fn closed_count(&self) -> u64 {
         self.closed_at_limit.load(Ordering::Relaxed)
     }
 
@@ -246,7 +252,7 @@ impl ConnectionLimiter {
     fn make_room(&self) -> bool {
         let mut connections = self.connections.lock();
         if connections.len() < self.limit {
-            // A connection is still closing.
+            // A removed connection is still closing, and will free its permit.
             return true;
         }
         // Either the victim or the new connection closes.
@@ -281,7 +287,7 @@ impl ConnectionSlot {
         _ = self.state.certificate_name.set(name);
     }
 
-    /// Resolves when the connection must be closed for a new one.
+    /// Resolves when the connection is evicted and must be closed.
     pub fn evicted(&self) -> WaitForCancellationFutureOwned {
         self.state.eviction.clone().cancelled_owned()
     }
@@ -296,7 +302,8 @@ impl ConnectionSlot {
     /// limit, another unauthorized connection with several streams is evicted.
     pub(crate) fn admit_stream(&self) -> Option<StreamPermit> {
         let mut connections = self.connections.lock();
-        if self.state.streams.load(Ordering::Relaxed) > 0 {
+        let is_extra_stream = self.state.streams.load(Ordering::Relaxed) > 0;
+        if is_extra_stream {
             if connections.extra_streams >= self.limit {
                 let victim = connections.stream_victim(self.state.id)?;
                 connections.evict_with_streams(victim);
@@ -318,10 +325,11 @@ impl ConnectionSlot {
         RequestGuard(Arc::clone(&self.state))
     }
 
-    /// Counts a refused request, and evicts an unauthorized connection after a burst of them. An HTTP/2 connection
-    /// keeps the memory of its largest burst.
+    /// Counts a refused request, and evicts an unauthorized connection after a burst of them. Only closing an HTTP/2
+    /// connection frees the memory that a burst has allocated.
     pub fn count_refusal(&self) {
-        if self.state.caller.get().is_some() {
+        let is_authorized = self.state.caller.get().is_some();
+        if is_authorized {
             return;
         }
         let Refusals { since, count } = &mut *self.state.refusals.lock();
@@ -337,12 +345,12 @@ impl ConnectionSlot {
 
     /// Records that the connection has had an authorized request.
     pub fn authorize(&self) {
-        self.charge_to(ANY_CALLER);
+        self.authorize_as(ANY_CALLER);
     }
 
     /// Like [`ConnectionSlot::authorize`], for a port that distinguishes its callers. Only the first call has an effect
     /// and takes a lock.
-    pub fn charge_to(&self, caller: u64) {
+    pub fn authorize_as(&self, caller: u64) {
         if self.state.caller.set(caller).is_err() {
             return;
         }
@@ -432,8 +440,10 @@ mod tests {
     async fn rejects_a_connection_above_the_limit() {
         let limiter = ConnectionLimiter::new(1);
         let first = admitted(&limiter).await;
-        assert!(limiter.admit(CLIENT).await.is_none() && !is_evicted(&first));
-        assert_eq!((limiter.open(), limiter.closed()), (1, 1));
+        assert!(limiter.admit(CLIENT).await.is_none());
+        assert!(!is_evicted(&first));
+        assert_eq!(limiter.open_count(), 1);
+        assert_eq!(limiter.closed_count(), 1);
         drop(first);
         assert!(limiter.admit(CLIENT).await.is_some());
     }
@@ -441,7 +451,9 @@ mod tests {
     #[tokio::test]
     async fn evicts_the_oldest_idle_connection() {
         let limiter = ConnectionLimiter::evicting_oldest(3);
-        let (busy, idle, other) = (admitted(&limiter).await, admitted(&limiter).await, admitted(&limiter).await);
+        let busy = admitted(&limiter).await;
+        let idle = admitted(&limiter).await;
+        let other = admitted(&limiter).await;
         let first_request = busy.slot().begin_request();
         let mut fourth = Box::pin(limiter.admit(CLIENT));
         assert!(fourth.as_mut().now_or_never().is_none(), "it must wait for the evicted connection");
@@ -452,7 +464,8 @@ mod tests {
         let mut fifth = Box::pin(limiter.admit(CLIENT));
         assert!(fifth.as_mut().now_or_never().is_none());
         assert_eq!([&busy, &other, &fourth].map(is_evicted), [true, false, false], "the newest connection stays");
-        assert_eq!((limiter.open(), limiter.closed()), (3, 2));
+        assert_eq!(limiter.open_count(), 3);
+        assert_eq!(limiter.closed_count(), 2);
         drop((first_request, busy));
         assert!(fifth.await.is_some());
     }
@@ -466,7 +479,8 @@ mod tests {
         let mut busy = Vec::new();
         for victim in [unauthorized, idle] {
             let mut next = Box::pin(limiter.admit(CLIENT));
-            assert!(next.as_mut().now_or_never().is_none() && is_evicted(&victim));
+            assert!(next.as_mut().now_or_never().is_none());
+            assert!(is_evicted(&victim));
             drop(victim);
             let client = next.await.expect("the connection is rejected");
             client.slot().authorize();
@@ -476,49 +490,52 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn evicts_from_the_largest_caller_and_then_the_strangers() {
+    async fn evicts_from_the_largest_caller_and_then_unauthorized_connections() {
         let limiter = ConnectionLimiter::evicting_largest_caller(3);
-        let mut victim = admitted(&limiter).await;
+        let large = admitted(&limiter).await;
         let small = admitted(&limiter).await;
-        let large = std::mem::replace(&mut victim, admitted(&limiter).await);
-        small.slot().charge_to(1);
-        large.slot().charge_to(2);
-        victim.slot().charge_to(2);
+        let mut victim = admitted(&limiter).await;
+        small.slot().authorize_as(1);
+        large.slot().authorize_as(2);
+        victim.slot().authorize_as(2);
         for _ in 0..3 {
-            let mut stranger = Box::pin(limiter.admit(CLIENT));
-            assert!(stranger.as_mut().now_or_never().is_none());
+            let mut unauthorized = Box::pin(limiter.admit(CLIENT));
+            assert!(unauthorized.as_mut().now_or_never().is_none());
             assert_eq!([&small, &large, &victim].map(is_evicted), [false, false, true]);
             drop(victim);
-            victim = stranger.await.expect("the connection is rejected");
+            victim = unauthorized.await.expect("the connection is rejected");
         }
     }
 
     #[tokio::test]
-    async fn a_burst_of_refusals_evicts_only_a_stranger() {
+    async fn a_burst_of_refusals_evicts_only_an_unauthorized_connection() {
         let limiter = ConnectionLimiter::new(2);
-        let stranger = admitted(&limiter).await;
-        let tenant = admitted(&limiter).await;
-        tenant.slot().charge_to(1);
+        let unauthorized = admitted(&limiter).await;
+        let authorized = admitted(&limiter).await;
+        authorized.slot().authorize_as(1);
         for _ in 0..2 * MAX_REFUSALS_PER_SECOND {
-            stranger.slot().count_refusal();
-            tenant.slot().count_refusal();
+            unauthorized.slot().count_refusal();
+            authorized.slot().count_refusal();
         }
-        assert_eq!([&stranger, &tenant].map(is_evicted), [true, false]);
+        assert_eq!([&unauthorized, &authorized].map(is_evicted), [true, false]);
     }
 
     #[tokio::test]
     async fn evicts_one_connection_at_a_time() {
         let limiter = ConnectionLimiter::evicting_oldest(2);
-        let (first, second) = (admitted(&limiter).await, admitted(&limiter).await);
+        let first = admitted(&limiter).await;
+        let second = admitted(&limiter).await;
         let mut third = Box::pin(limiter.admit(CLIENT));
-        assert!(third.as_mut().now_or_never().is_none() && is_evicted(&first));
+        assert!(third.as_mut().now_or_never().is_none());
+        assert!(is_evicted(&first));
         drop(second);
         let third = third.await.expect("the second connection has closed");
         // The first is still closing: its place goes to the next connection.
         let mut fourth = Box::pin(limiter.admit(CLIENT));
-        assert!(fourth.as_mut().now_or_never().is_none() && !is_evicted(&third));
+        assert!(fourth.as_mut().now_or_never().is_none());
+        assert!(!is_evicted(&third));
         drop(first);
         assert!(fourth.await.is_some());
-        assert_eq!(limiter.closed(), 1);
+        assert_eq!(limiter.closed_count(), 1);
     }
 }

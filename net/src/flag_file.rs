@@ -1,4 +1,4 @@
-//! Files named by command-line flags.
+//! Files named by command-line flags or environment variables.
 
 use crate::error_chain::{BoxError, error_chain};
 use std::fmt;
@@ -64,6 +64,7 @@ impl FlagFile {
 
 impl fmt::Display for FlagFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Flags are always in lower case. The distinction affects only this text, so it has no type.
         let is_environment_variable = self.flag.starts_with(char::is_uppercase);
         let dashes = if is_environment_variable { "" } else { "--" };
         write!(f, "{dashes}{} {}", self.flag, self.path.display())

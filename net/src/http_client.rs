@@ -16,12 +16,12 @@ use std::time::Duration;
 
 pub use hyper::StatusCode;
 
-/// Default size limit of a response. It is enough for the tokens of a long prompt.
+/// Default size limit of a response. It is enough for a long tokenized prompt.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// Causes of [`HttpError::Invalid`] that this client detects itself.
 #[derive(Debug, thiserror::Error)]
-enum Invalid {
+enum InvalidCause {
     #[error("the token has characters that HTTP doesn't allow")]
     Token,
     #[error("it is larger than {max_bytes} bytes")]
@@ -31,7 +31,9 @@ enum Invalid {
 /// HTTP/1.1 client that keeps connections alive. Clones share them. By default it trusts the CAs of the system, or
 /// those in the file that the variable `SSL_CERT_FILE` names. That file may also hold a server's own certificate.
 #[derive(Clone, Debug, Default)]
-pub struct HttpClient(Arc<StreamingClient>);
+pub struct HttpClient {
+    streaming: Arc<StreamingClient>,
+}
 
 /// Request that is not sent yet.
 #[derive(Debug)]
@@ -60,7 +62,7 @@ pub struct HttpResponse {
 impl HttpClient {
     /// Creates a client with its own CA and certificate for `https`. `None` gives the default.
     pub fn with_tls(tls: Option<Arc<ClientConfig>>) -> Self {
-        Self(Arc::new(StreamingClient::with_tls(tls)))
+        Self { streaming: Arc::new(StreamingClient::with_tls(tls)) }
     }
 
     /// Prepares a GET request. `path` is empty or begins with a slash.
@@ -115,8 +117,8 @@ impl<'a> HttpRequest<'a> {
     /// # Errors
     /// There is no response within `timeout`.
     pub async fn status(self, timeout: Duration) -> Result<StatusCode, HttpError> {
-        let response =
-            tokio::time::timeout(timeout, self.response_head()).await.unwrap_or(Err(HttpError::Timeout(timeout)))?;
+        let head = tokio::time::timeout(timeout, self.response_head()).await;
+        let response = head.unwrap_or(Err(HttpError::Timeout(timeout)))?;
         Ok(response.status())
     }
 
@@ -142,21 +144,22 @@ impl<'a> HttpRequest<'a> {
             request = request.header(name, value);
         }
         if let Some(authorization) = self.authorization {
-            let mut value = HeaderValue::from_str(authorization).map_err(|_| HttpError::invalid(Invalid::Token))?;
+            let mut value =
+                HeaderValue::from_str(authorization).map_err(|_| HttpError::invalid(InvalidCause::Token))?;
             value.set_sensitive(true);
             request = request.header(AUTHORIZATION, value);
         }
         let body = Body::from(self.json.unwrap_or_default());
         let request = request.body(body).map_err(HttpError::invalid)?;
         // The target already begins with the server's path.
-        self.client.0.send(&self.server.without_path(), request).await
+        self.client.streaming.send(&self.server.without_path(), request).await
     }
 
     /// Sends the request, and reads the response within the size limit.
     async fn whole_response(self) -> Result<HttpResponse, HttpError> {
         let max_bytes = self.max_bytes;
         let response = self.response_head().await?;
-        let too_large = || HttpError::invalid(Invalid::TooLarge { max_bytes });
+        let too_large = || HttpError::invalid(InvalidCause::TooLarge { max_bytes });
         if response.body().size_hint().lower() > max_bytes as u64 {
             return Err(too_large());
         }
@@ -183,7 +186,7 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(60);
 
     #[tokio::test]
-    async fn pages_are_encoded_and_below_the_path_of_the_server() {
+    async fn paths_are_encoded_and_appended_to_the_path_of_the_server() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let echo = axum::Router::new().fallback(async |uri: hyper::Uri| uri.to_string());

@@ -2,7 +2,7 @@
 //! for idle connections and for clients that don't read their response.
 //!
 //! The [`ConnectionLimiter`] of the port decides what happens at the connection limit. A port is *handed over* when a
-//! new process takes its socket during an upgrade.
+//! new process takes over its listening socket.
 
 mod http2;
 
@@ -37,9 +37,9 @@ use tower::ServiceExt;
 /// Size of each buffer of a connection, and so of the largest headers.
 pub(crate) const MAX_BUFFER_BYTES: usize = 64 << 10;
 
-/// Time for which an HTTP/2 connection without streams stays open after GOAWAY, for requests that are on their way.
-/// Clients that read only during a request never acknowledge that frame.
-const GOAWAY_GRACE: Duration = Duration::from_secs(1);
+/// Time for which a closing connection waits for requests in transit, after GOAWAY or before its first request. It
+/// can't wait for GOAWAY to be acknowledged, because some clients read only during a request.
+const CLOSING_GRACE: Duration = Duration::from_secs(1);
 
 /// Time for which an idle connection stays open after its port was handed over. The next response tells the client to
 /// reconnect. Without that, the client would lose a request that it sends while the connection closes.
@@ -74,7 +74,7 @@ pub struct Timeouts {
 pub enum Protocols {
     /// HTTP/1.1.
     Http1,
-    /// Also HTTP/2, and upgrades of HTTP/1.1. The handler must close an upgraded connection when it is
+    /// Also HTTP/2, and protocol upgrades of HTTP/1.1. The handler must close an upgraded connection when it is
     /// [evicted](ConnectionSlot::evicted), and when the port closes.
     All,
 }
@@ -88,7 +88,7 @@ pub trait Handler: Clone + Send + Sync + 'static {
     fn handle(&self, request: Request, connection: &ConnectionSlot) -> BoxFuture<'static, Response>;
 }
 
-/// The connection counts as busy until the response is computed. Routes find it among the extensions of the request.
+/// The connection counts as busy until the response is computed. Routes find its slot in the request extensions.
 impl Handler for Router {
     fn handle(&self, mut request: Request, connection: &ConnectionSlot) -> BoxFuture<'static, Response> {
         request.extensions_mut().insert(connection.clone());
@@ -102,7 +102,7 @@ impl Handler for Router {
     }
 }
 
-/// Serves the port until `closing` is cancelled, then waits for the running requests.
+/// Serves the port until `port_closing` is cancelled, then waits for the running requests.
 ///
 /// # Errors
 /// The listener can't be registered with the runtime.
@@ -111,11 +111,11 @@ pub async fn serve(
     tls: Option<PortTls>,
     routes: Router,
     limits: HttpLimits,
-    closing: CancellationToken,
+    port_closing: CancellationToken,
 ) -> io::Result<()> {
     let incoming = tls::incoming(listener, tls, limits.connections)?;
     let timeouts = Timeouts { read: limits.timeout, idle: limits.timeout, write: limits.timeout };
-    serve_incoming(incoming, routes, timeouts, closing).await;
+    serve_incoming(incoming, routes, timeouts, port_closing).await;
     Ok(())
 }
 
@@ -124,18 +124,18 @@ pub async fn serve_incoming(
     mut incoming: tls::Incoming,
     handler: impl Handler,
     timeouts: Timeouts,
-    closing: CancellationToken,
+    port_closing: CancellationToken,
 ) {
     // Each connection holds a sender, so the channel closes when the last connection ends.
     let (running, mut all_ended) = mpsc::channel::<Infallible>(1);
-    while let Some(accepted) = closing.run_until_cancelled(incoming.next()).await {
+    while let Some(accepted) = port_closing.run_until_cancelled(incoming.next()).await {
         match accepted {
             Some(Ok(connection)) => {
-                let served = serve_connection(connection, handler.clone(), timeouts, closing.child_token());
+                let served = serve_connection(connection, handler.clone(), timeouts, port_closing.child_token());
                 let running = running.clone();
                 tokio::spawn(served.map(|()| drop(running)));
             }
-            // Already logged where connections are accepted.
+            // The accept loop logs its errors, and never sends one.
             Some(Err(_)) => {}
             None => break,
         }
@@ -161,17 +161,7 @@ async fn serve_connection<H: Handler>(
     let has_request = AtomicBool::new(false);
     let service = service_fn(|request: Request<Incoming>| {
         has_request.store(true, Ordering::Relaxed);
-        let mut must_close = false;
-        if handed_over.is_cancelled() {
-            // The client is told to reconnect: with GOAWAY in HTTP/2, and with a header otherwise.
-            if request.version() == Version::HTTP_2 {
-                closing.cancel();
-            } else {
-                must_close = true;
-            }
-        }
-        answer(request.map(Body::new), &handler, &slot)
-            .map(move |response| Ok::<_, Infallible>(if must_close { with_close_header(response) } else { response }))
+        answer_with_handover(request.map(Body::new), &handler, &slot, &handed_over, &closing)
     });
     let streams = Streams::new(timeouts.write);
     let served = match H::PROTOCOLS {
@@ -236,14 +226,15 @@ async fn close_after_handover(slot: &ConnectionSlot, handed_over: &CancellationT
 async fn first_request_timeout(has_request: &AtomicBool, timeout: Duration, closing: &CancellationToken) {
     tokio::select! {
         () = tokio::time::sleep(timeout) => {}
-        () = closing.cancelled() => tokio::time::sleep(GOAWAY_GRACE).await,
+        () = closing.cancelled() => tokio::time::sleep(CLOSING_GRACE).await,
     }
     if has_request.load(Ordering::Relaxed) {
         future::pending::<()>().await;
     }
 }
 
-/// Runs a connection to its end. It is shut down gracefully when the port closes, or when HTTP/2 has been idle.
+/// Runs a connection to its end. It is shut down gracefully when `closing` is cancelled, or when an HTTP/2 connection
+/// has had no stream for `idle_timeout`.
 async fn drive<C>(connection: C, streams: &Streams, idle_timeout: Duration, closing: &CancellationToken)
 where
     C: GracefulConnection<Error: Display>,
@@ -264,8 +255,27 @@ where
     connection.as_mut().graceful_shutdown();
     tokio::select! {
         result = connection => log_failure(result),
-        () = streams.idle_for(GOAWAY_GRACE) => {}
+        () = streams.idle_for(CLOSING_GRACE) => {}
     }
+}
+
+/// Like [`answer`], but after a handover also tells the client to reconnect: with the GOAWAY of a graceful shutdown in
+/// HTTP/2, and with a header otherwise.
+fn answer_with_handover<H: Handler>(
+    request: Request,
+    handler: &H,
+    slot: &ConnectionSlot,
+    handed_over: &CancellationToken,
+    closing: &CancellationToken,
+) -> impl Future<Output = Result<Response, Infallible>> + Send + use<H> {
+    let is_handed_over = handed_over.is_cancelled();
+    let is_http2 = request.version() == Version::HTTP_2;
+    if is_handed_over && is_http2 {
+        closing.cancel();
+    }
+    let needs_close_header = is_handed_over && !is_http2;
+    answer(request, handler, slot)
+        .map(move |response| Ok(if needs_close_header { with_close_header(response) } else { response }))
 }
 
 /// Passes a request to the handler, unless it is meant for an engine or exceeds the limits of HTTP/2.

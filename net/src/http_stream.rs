@@ -27,12 +27,12 @@ use std::time::Duration;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which an unused connection is kept. vLLM and SGLang close theirs after 5 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Maximum number of TLS servers with a pool of their own. Beyond that, all of these pools are created again.
+/// Maximum number of TLS servers with a pool of their own. Beyond that, all of these pools are discarded.
 const MAX_TLS_SERVERS: usize = 4_096;
 /// Interval of TCP keepalive probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// A connection fails if its data or probes aren't acknowledged within this time, as when the server has lost power.
-const USER_TIMEOUT: Duration = Duration::from_secs(10);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Opens connections for `http` and `https` URLs.
 pub type Connector = HttpsConnector<HttpConnector>;
@@ -48,7 +48,7 @@ pub struct StreamingClient {
     https: OnceLock<Pool>,
     /// Pools for `https` URLs with a [fixed address](BaseUrl::at), by TLS server name. Their URIs contain only the
     /// address, so each name needs its own connector.
-    by_name: Mutex<HashMap<String, Pool>>,
+    https_by_name: Mutex<HashMap<String, Pool>>,
 }
 
 impl StreamingClient {
@@ -58,7 +58,7 @@ impl StreamingClient {
     }
 
     /// Sends a request to a server, and waits for the headers of the response. Of the request's URI only the path and
-    /// the query count, and they are appended to the server's path. The header `Host` is set to the server's name.
+    /// the query are used. They are appended to the server's path. The header `Host` is set to the server's name.
     ///
     /// # Errors
     /// The server can't be reached, it closes the connection without a response, or the request's body fails.
@@ -82,7 +82,7 @@ impl StreamingClient {
         if server.address().is_none() {
             return Ok(Cow::Borrowed(self.https.get_or_init(|| new_pool(self.tls_config(), None))));
         }
-        let mut pools = self.by_name.lock();
+        let mut pools = self.https_by_name.lock();
         if let Some(pool) = pools.get(server.host()) {
             return Ok(Cow::Owned(pool.clone()));
         }
@@ -149,7 +149,7 @@ fn tcp_connector() -> HttpConnector {
     tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
     tcp.set_keepalive(Some(KEEPALIVE_INTERVAL));
     tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
-    tcp.set_tcp_user_timeout(Some(USER_TIMEOUT));
+    tcp.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
     tcp
 }
 

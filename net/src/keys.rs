@@ -51,7 +51,7 @@ impl ClientId {
     }
 
     /// The client with the token in `Authorization`, or else in `x-api-key`. Whitespace and the case of the scheme are
-    /// ignored.
+    /// ignored. A value without the bearer scheme is the token itself. Without either header, returns the default.
     pub fn of_headers(authorization: Option<&str>, api_key: Option<&str>) -> Self {
         let Some(value) = authorization.or(api_key) else { return Self::default() };
         Self::of_token(bearer(value.as_bytes()).unwrap_or(value.trim()))
@@ -71,7 +71,8 @@ pub struct Key {
     pub salt: Option<Arc<str>>,
     /// True if the key may use the operator's engines while its tenant has none of its own.
     pub shares_engines: bool,
-    /// The key's share of a saturated pool, relative to other keys. It is 0 if the file sets none, and counts as 1.
+    /// The key's share of a saturated pool, relative to other keys. The file can't set 0, so the default of 0 means
+    /// unset, and is treated as 1.
     pub weight: u16,
     /// The priority of its requests, which a header can only lower. With `None`, the header alone decides.
     pub priority: Option<u8>,
@@ -112,8 +113,8 @@ pub fn hash(parts: &[&[u8]]) -> u128 {
 pub fn bearer(header: &[u8]) -> Option<&str> {
     let (scheme, token) = std::str::from_utf8(header).ok()?.trim().split_once(' ')?;
     let token = token.trim();
-    let fits = !token.is_empty() && token.len() <= MAX_TOKEN_BYTES;
-    (scheme.eq_ignore_ascii_case("bearer") && fits).then_some(token)
+    let has_valid_length = !token.is_empty() && token.len() <= MAX_TOKEN_BYTES;
+    (scheme.eq_ignore_ascii_case("bearer") && has_valid_length).then_some(token)
 }
 
 #[cfg(test)]

@@ -16,14 +16,15 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// Interval at which the list of members is read while this node waits for their state.
+/// Interval at which the list of peers is read while this node waits for their state.
 const STARTING_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Interval at which the list of members is read afterwards.
+/// Interval at which the list of peers is read afterwards.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum wait of a starting node for the state of the others.
+/// Maximum wait of a starting node for the state of its peers.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
-/// Shortest and longest backoff after a subscription has failed.
+/// Initial backoff after a subscription has failed.
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
+/// The backoff doubles up to this limit.
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Encoded messages in one direction.
@@ -31,14 +32,14 @@ pub type Frames = BoxStream<'static, Bytes>;
 
 /// Connections to the other nodes.
 pub trait Transport: Send + Sync + 'static {
-    /// The id of this node, and the names of the other members by id; `None` while that isn't known.
+    /// The id of this node, and the names of its peers by id; `None` while that isn't known.
     fn members(&self) -> Option<(u64, BTreeMap<u64, String>)>;
 
-    /// Calls [`Links::serve`] on a member. The stream ends when the connection fails.
+    /// Calls [`Links::serve`] on a peer. The stream ends when the connection fails.
     ///
     /// # Errors
-    /// The member can't be reached.
-    fn subscribe(&self, member: u64, requests: Frames) -> impl Future<Output = Result<Frames, BoxError>> + Send;
+    /// The peer can't be reached.
+    fn subscribe(&self, peer: u64, requests: Frames) -> impl Future<Output = Result<Frames, BoxError>> + Send;
 }
 
 /// The state that a node shares with its peers.
@@ -47,8 +48,8 @@ pub trait SharedState: Send + Sync + 'static {
     /// stream ends when the requests do, or when the subscriber has fallen behind.
     fn serve(&self, requests: Frames) -> Frames;
 
-    /// Begins a subscription of the node `own_id` to `member`. Also returns the requests to send to the member.
-    fn subscribe(&self, own_id: u64, member: u64) -> (Box<dyn Subscription>, Frames);
+    /// Begins a subscription of the node `own_id` to `peer`. Also returns the requests to send to the peer.
+    fn subscribe(&self, own_id: u64, peer: u64) -> (Box<dyn Subscription>, Frames);
 
     /// Records that the state of all peers has arrived, or isn't waited for any longer. May be called repeatedly.
     fn mark_synced(&self);
@@ -84,17 +85,17 @@ impl Links {
         state.serve(requests)
     }
 
-    /// Keeps a subscription to each member, until the future is dropped. Marks `state` as synced when the first attempt
-    /// of each subscription has ended, or after [`SYNC_TIMEOUT`].
+    /// Keeps a subscription to each peer, until the future is dropped. Marks `state` as synced when each subscription
+    /// has delivered a snapshot or failed once, or after [`SYNC_TIMEOUT`].
     pub async fn run(self: Arc<Self>, transport: impl Transport, state: Arc<dyn SharedState>) {
         let transport = Arc::new(transport);
         let mut running: HashMap<u64, LinkTask> = HashMap::new();
         let deadline = Instant::now() + SYNC_TIMEOUT;
         let mut is_synced = false;
         loop {
-            if let Some((own_id, members)) = transport.members() {
-                running.retain(|id, _| members.contains_key(id));
-                for (id, name) in members {
+            if let Some((own_id, peers)) = transport.members() {
+                running.retain(|id, _| peers.contains_key(id));
+                for (id, name) in peers {
                     if running.contains_key(&id) {
                         continue;
                     }
@@ -105,11 +106,11 @@ impl Links {
                         transport: Arc::clone(&transport),
                         state: Arc::clone(&state),
                         links: Arc::clone(&self),
-                        first_attempt_ended: CancellationToken::new(),
+                        synced_or_failed: CancellationToken::new(),
                     };
                     running.insert(id, link.spawn());
                 }
-                is_synced |= running.values().all(|task| task.first_attempt_ended.is_cancelled());
+                is_synced |= running.values().all(|task| task.synced_or_failed.is_cancelled());
             }
             is_synced |= Instant::now() >= deadline;
             if is_synced {
@@ -128,7 +129,7 @@ pub fn merge(first: Frames, second: Frames) -> Frames {
     both.scan((), |(), frame| std::future::ready(frame)).boxed()
 }
 
-/// The subscription to one member.
+/// The subscription to one peer.
 struct Link<T> {
     own_id: u64,
     peer_id: u64,
@@ -136,25 +137,25 @@ struct Link<T> {
     transport: Arc<T>,
     state: Arc<dyn SharedState>,
     links: Arc<Links>,
-    /// Cancelled when the member's state has arrived, or the first attempt has failed.
-    first_attempt_ended: CancellationToken,
+    /// Cancelled when the peer's state has arrived, or the first attempt has failed.
+    synced_or_failed: CancellationToken,
 }
 
 /// The task of a [`Link`]. Dropping this value stops the task.
 struct LinkTask {
-    first_attempt_ended: CancellationToken,
+    synced_or_failed: CancellationToken,
     _stop: DropGuard,
 }
 
 impl<T: Transport> Link<T> {
     fn spawn(self) -> LinkTask {
-        let first_attempt_ended = self.first_attempt_ended.clone();
+        let synced_or_failed = self.synced_or_failed.clone();
         let removed = CancellationToken::new();
         tokio::spawn(self.run(removed.clone()));
-        LinkTask { first_attempt_ended, _stop: removed.drop_guard() }
+        LinkTask { synced_or_failed, _stop: removed.drop_guard() }
     }
 
-    /// Subscribes again after each failure, until the member is `removed`.
+    /// Subscribes again after each failure, until the peer is `removed`.
     async fn run(self, removed: CancellationToken) {
         let mut backoff = MIN_BACKOFF;
         while !removed.is_cancelled() {
@@ -164,7 +165,7 @@ impl<T: Transport> Link<T> {
                 let why = error_chain(&*error);
                 tracing::debug!(peer = self.peer_name, why, "can't subscribe to the live state of a peer");
             }
-            self.first_attempt_ended.cancel();
+            self.synced_or_failed.cancel();
             let was_connected = self.links.connected.lock().remove(&self.peer_id);
             if was_connected {
                 tracing::info!(peer = self.peer_name, "lost the subscription to a peer's live state");
@@ -177,7 +178,7 @@ impl<T: Transport> Link<T> {
         }
     }
 
-    /// Applies the member's frames until the subscription ends.
+    /// Applies the peer's frames until the subscription ends.
     async fn receive_updates(&self) -> Result<(), BoxError> {
         let (mut subscription, requests) = self.state.subscribe(self.own_id, self.peer_id);
         let mut frames = self.transport.subscribe(self.peer_id, requests).await?;
@@ -185,7 +186,7 @@ impl<T: Transport> Link<T> {
             let is_snapshot_complete = subscription.receive(frame)?;
             if is_snapshot_complete {
                 self.links.connected.lock().insert(self.peer_id);
-                self.first_attempt_ended.cancel();
+                self.synced_or_failed.cancel();
                 tracing::info!(peer = self.peer_name, "synchronized the live state of a peer");
             }
             tokio::task::coop::consume_budget().await;

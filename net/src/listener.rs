@@ -1,5 +1,5 @@
-//! Listening sockets that two processes share during an upgrade. Each process accepts only during its own turn, and
-//! connections wait in the socket's backlog in between.
+//! Listening sockets that two processes share during an upgrade. Each process accepts only during its
+//! [`AcceptPeriod`], and connections wait in the socket's backlog in between.
 
 use std::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -30,7 +30,7 @@ pub struct AcceptPeriod {
 }
 
 impl AcceptPeriod {
-    /// Returns a period that begins now.
+    /// Returns a period that has already begun.
     pub fn begun() -> Self {
         let period = Self::default();
         period.begin();
@@ -47,7 +47,8 @@ impl AcceptPeriod {
         self.handed_over.cancel();
     }
 
-    /// Returns the same period, except that it also ends when `closed` is cancelled.
+    /// Returns the same period, except that it also ends when `closed` is cancelled. This replaces the token of an
+    /// earlier call.
     pub fn until(&self, closed: &CancellationToken) -> Self {
         Self { closed: closed.clone(), ..self.clone() }
     }

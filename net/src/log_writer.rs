@@ -95,6 +95,7 @@ impl Write for &LogWriter {
         Ok(lines.len())
     }
 
+    /// Does nothing, because logging must not block. See [`LogWriter::flush_until`].
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
@@ -127,6 +128,7 @@ mod tests {
         let dropped = writer.dropped_lines();
         assert!(dropped > 0);
         drop(writer);
+        // `assert_eq!` would print megabytes.
         assert!(io::read_to_string(reader).unwrap() == line.repeat((LINES - dropped) as usize));
     }
 

@@ -99,10 +99,16 @@ mod tests {
 
     #[test]
     fn reads_escapes_timestamps_and_families() {
-        let page = "# HELP h Help.\n# TYPE h histogram\nh_sum 0.5 17\nbroken\nh_bucket{m=\"a\\\"}, le=\\\\\\n\", le=\"+Inf\"} 2\n";
+        let page = r#"# HELP h Help.
+# TYPE h histogram
+h_sum 0.5 17
+broken
+h_bucket{m="a\"}, le=\\\n", le="+Inf"} 2
+"#;
         let [sum, bucket] = &samples(page).collect::<Vec<_>>()[..] else { panic!("not two samples") };
-        assert_eq!((sum.family, sum.kind, sum.name, sum.value), ("h", "histogram", "h_sum", 0.5));
+        assert_eq!(*sum, Sample { family: "h", kind: "histogram", name: "h_sum", value: 0.5, labels: "" });
         assert_eq!(bucket.labels().collect::<Vec<_>>(), [("m", "a\"}, le=\\\n".into()), ("le", "+Inf".into())]);
-        assert!(bucket.has_label("le", "+Inf") && bucket.label("e").is_none());
+        assert!(bucket.has_label("le", "+Inf"));
+        assert!(bucket.label("e").is_none());
     }
 }

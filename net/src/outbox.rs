@@ -42,6 +42,7 @@ impl Outbox {
         }
         let update = encode();
         let bytes = u32::try_from(update.len() + UPDATE_OVERHEAD_BYTES).unwrap_or(u32::MAX);
+        // A subscriber whose queue is full or closed is removed, which ends its stream.
         self.subscribers.lock().retain(|subscriber| {
             let Ok(permit) = Arc::clone(&subscriber.free_bytes).try_acquire_many_owned(bytes) else { return false };
             subscriber.updates.send((update.clone(), permit)).is_ok()
@@ -72,6 +73,6 @@ mod tests {
             outbox.publish(|| vec![0; 1 << 20].into());
             assert!(reading.next().await.is_some());
         }
-        assert_eq!(stalled.count().await, 31);
+        assert_eq!(stalled.count().await, 31, "the overhead leaves no room for the 32nd update");
     }
 }

@@ -36,8 +36,8 @@ pub struct Reloadable<T> {
     last_read: Mutex<ReadResult>,
     /// Why `current` wasn't built from the last read.
     error: Mutex<Option<LoadError>>,
-    reloads: AtomicU64,
-    failures: AtomicU64,
+    succeeded_reloads: AtomicU64,
+    failed_reloads: AtomicU64,
 }
 
 impl<T: Send + Sync> Reloadable<T> {
@@ -60,8 +60,8 @@ impl<T: Send + Sync> Reloadable<T> {
             build,
             current: ArcSwap::from_pointee(value),
             last_read: Mutex::new(Ok(contents)),
-            reloads: AtomicU64::new(0),
-            failures: AtomicU64::new(0),
+            succeeded_reloads: AtomicU64::new(0),
+            failed_reloads: AtomicU64::new(0),
         }))
     }
 
@@ -70,10 +70,10 @@ impl<T: Send + Sync> Reloadable<T> {
         self.current.load_full()
     }
 
-    fn replace(&self, value: T) {
+    fn activate(&self, value: T) {
         self.current.store(Arc::new(value));
         *self.error.lock() = None;
-        self.reloads.fetch_add(1, Ordering::Relaxed);
+        self.succeeded_reloads.fetch_add(1, Ordering::Relaxed);
         tracing::info!(files = paths(&self.files.load()), "reloaded changed files");
     }
 }
@@ -81,7 +81,7 @@ impl<T: Send + Sync> Reloadable<T> {
 /// How often the files of a value have changed.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ReloadCounts {
-    /// The flag of the first file, which names the value in metrics.
+    /// The flag of the first file, which names the value in metrics. Empty if the value has no files.
     pub flag: &'static str,
     /// Changes that replaced the value.
     pub succeeded: u64,
@@ -110,9 +110,9 @@ impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
     fn reload(&self) {
         let mut last_read = self.last_read.lock();
         let contents = read(&self.files());
-        let is_new = !is_same_read(&last_read, &contents);
+        let has_changed = !is_same_read(&last_read, &contents);
         // Rejected content is tried again, since a certificate becomes valid with time.
-        if !is_new && self.error.lock().is_none() {
+        if !has_changed && self.error.lock().is_none() {
             return;
         }
         let built = match &contents {
@@ -121,11 +121,11 @@ impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
         };
         *last_read = contents;
         match built {
-            Ok(value) => self.replace(value),
+            Ok(value) => self.activate(value),
             // Already logged and counted.
-            Err(_) if !is_new => {}
+            Err(_) if !has_changed => {}
             Err(error) => {
-                self.failures.fetch_add(1, Ordering::Relaxed);
+                self.failed_reloads.fetch_add(1, Ordering::Relaxed);
                 tracing::error!(error = error.to_string(), "changed files are invalid, keeping the previous content");
                 *self.error.lock() = Some(error);
             }
@@ -143,7 +143,7 @@ impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
             let mut last_read = self.last_read.lock();
             *last_read = Ok(contents);
             self.files.store(Arc::new(files));
-            self.replace(value);
+            self.activate(value);
         }))
     }
 
@@ -155,8 +155,8 @@ impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
         let flag = self.files().first().map_or("", |file| file.flag);
         ReloadCounts {
             flag,
-            succeeded: self.reloads.load(Ordering::Relaxed),
-            failed: self.failures.load(Ordering::Relaxed),
+            succeeded: self.succeeded_reloads.load(Ordering::Relaxed),
+            failed: self.failed_reloads.load(Ordering::Relaxed),
         }
     }
 }
@@ -198,7 +198,7 @@ fn paths(files: &[FlagFile]) -> String {
 mod tests {
     use super::*;
 
-    fn number(contents: &[FileContent]) -> Result<u32, FileError> {
+    fn parse_number(contents: &[FileContent]) -> Result<u32, FileError> {
         let content = &contents[0];
         String::from_utf8_lossy(&content.bytes).trim().parse().map_err(|_| content.error("not a number"))
     }
@@ -208,24 +208,27 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("n");
         let file = FlagFile { flag: "n-file", path: path.clone() };
-        let missing = Reloadable::open(vec![file.clone()], number).err().unwrap().to_string();
+        let missing = Reloadable::open(vec![file.clone()], parse_number).err().unwrap().to_string();
         assert!(missing.starts_with(&format!("--n-file {}: ", path.display())), "{missing}");
         std::fs::write(&path, "7").unwrap();
-        let value = Reloadable::open(vec![file], number).unwrap();
-        for (content, expected, (succeeded, failed)) in
-            [("7", 7, (0, 0)), ("x", 7, (0, 1)), ("x", 7, (0, 1)), ("8", 8, (1, 1)), ("7", 7, (2, 1))]
-        {
+        let value = Reloadable::open(vec![file], parse_number).unwrap();
+        let counts = |succeeded, failed| ReloadCounts { flag: "n-file", succeeded, failed };
+        for (case, content, expected_value, expected_counts) in [
+            ("unchanged", "7", 7, counts(0, 0)),
+            ("invalid", "x", 7, counts(0, 1)),
+            ("still invalid", "x", 7, counts(0, 1)),
+            ("repaired", "8", 8, counts(1, 1)),
+            ("changed back", "7", 7, counts(2, 1)),
+        ] {
             std::fs::write(&path, content).unwrap();
             value.reload();
-            assert_eq!(
-                (*value.current(), value.counts()),
-                (expected, ReloadCounts { flag: "n-file", succeeded, failed }),
-                "{content}"
-            );
+            assert_eq!(*value.current(), expected_value, "{case}");
+            assert_eq!(value.counts(), expected_counts, "{case}");
         }
         std::fs::remove_file(&path).unwrap();
         value.reload();
         value.reload();
-        assert_eq!((*value.current(), value.counts()), (7, ReloadCounts { flag: "n-file", succeeded: 2, failed: 2 }));
+        assert_eq!(*value.current(), 7);
+        assert_eq!(value.counts(), counts(2, 2), "a missing file is counted once");
     }
 }

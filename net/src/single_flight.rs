@@ -48,21 +48,22 @@ impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
         if let Some(computation) = next.as_ref().and_then(WeakShared::upgrade) {
             return computation;
         }
-        let flight = self.clone();
-        let computation = async move {
-            let permit = flight.permit.acquire_owned().await.expect("the semaphore is never closed");
-            // Requests from here on need a newer result.
-            *flight.next.lock() = None;
-            let task = tokio::task::spawn_blocking(move || {
-                let result = compute();
-                drop(permit);
-                result
-            });
-            task.await.map_err(Arc::new)
-        };
-        let computation = computation.boxed().shared();
+        let computation = self.clone().compute_with_permit(compute).boxed().shared();
         *next = computation.downgrade();
         computation
+    }
+
+    /// Waits for the running computation to end, then runs `compute` on a blocking thread.
+    async fn compute_with_permit(self, compute: impl FnOnce() -> T + Send + 'static) -> Result<T, Arc<JoinError>> {
+        let permit = self.permit.acquire_owned().await.expect("the semaphore is never closed");
+        // Requests from here on need a newer result.
+        *self.next.lock() = None;
+        let task = tokio::task::spawn_blocking(move || {
+            let result = compute();
+            drop(permit);
+            result
+        });
+        task.await.map_err(Arc::new)
     }
 }
 

@@ -55,15 +55,17 @@ pub fn is_link_local(ip: IpAddr) -> bool {
 
 /// True for an address of this machine.
 pub fn is_local(ip: IpAddr) -> bool {
-    // The kernel routes to a local address from that same address. Connecting a UDP socket sends nothing, so the port
-    // is arbitrary.
-    let any: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let source = || {
-        let socket = UdpSocket::bind((any, 0))?;
-        socket.connect((ip, 1))?;
-        socket.local_addr()
-    };
-    ip.is_loopback() || source().is_ok_and(|source| source.ip() == ip)
+    // The kernel routes to a local address from that same address.
+    ip.is_loopback() || source_ip_for(ip).is_ok_and(|source| source == ip)
+}
+
+/// Returns the address from which this machine would send to `destination`.
+fn source_ip_for(destination: IpAddr) -> std::io::Result<IpAddr> {
+    let any: IpAddr = if destination.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0))?;
+    // Connecting a UDP socket sends nothing, so the port is arbitrary.
+    socket.connect((destination, 1))?;
+    Ok(socket.local_addr()?.ip())
 }
 
 impl From<SocketAddr> for BaseUrl {
@@ -77,8 +79,8 @@ impl From<SocketAddr> for BaseUrl {
 }
 
 impl BaseUrl {
-    /// Parses the address of a registered engine. A path is rejected, because it would let the producer direct requests
-    /// to any page of a server.
+    /// Parses the address of a registered engine. A path is rejected, because whoever registers the engine could use it
+    /// to direct requests to any route of a server.
     ///
     /// # Errors
     /// The text is not a URL, or has a path.
@@ -96,7 +98,7 @@ impl BaseUrl {
     }
 
     /// The same URL, for an engine that the operator hasn't listed. Requests to it have the header
-    /// `x-prefixd-for-engines-only`, which every HTTP port of prefixd refuses.
+    /// `x-prefixd-for-engines-only`, which every HTTP port of prefixd refuses. TLS verification is unaffected.
     #[must_use]
     pub fn unverified(self) -> Self {
         Self { is_unverified: true, ..self }

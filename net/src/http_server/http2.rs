@@ -30,7 +30,7 @@ tokio::task_local! {
     static UNSENT_SINCE: Cell<Option<Instant>>;
 }
 
-/// Runs and counts the streams of one connection.
+/// The executor on which hyper spawns the streams of one connection. It counts them, and resets those that stall.
 #[derive(Clone)]
 pub(super) struct Streams {
     /// Number of open streams; `None` until the first one, and so always for HTTP/1.1.
@@ -48,7 +48,7 @@ impl Streams {
         let mut open = self.open.subscribe();
         loop {
             // This can't fail, because `self` holds a sender.
-            _ = open.wait_for(|open| *open == Some(0)).await;
+            _ = open.wait_for(|count| *count == Some(0)).await;
             if tokio::time::timeout(time, open.changed()).await.is_err() {
                 return;
             }
@@ -59,7 +59,7 @@ impl Streams {
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Streams {
     fn execute(&self, stream: F) {
         let Self { open, write_timeout } = self.clone();
-        open.send_modify(|open| *open.get_or_insert(0) += 1);
+        open.send_modify(|count| *count.get_or_insert(0) += 1);
         tokio::spawn(UNSENT_SINCE.scope(Cell::new(None), async move {
             // hyper doesn't poll a body while the client's window is closed, so the body can't have this timeout.
             tokio::select! {
@@ -67,7 +67,7 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Streams {
                 () = stream => {}
                 () = stalled(write_timeout) => tracing::debug!("HTTP/2 stream reset because its client doesn't read"),
             }
-            open.send_modify(|open| *open = open.map(|count| count - 1));
+            open.send_modify(|count| *count = count.map(|count| count - 1));
         }));
     }
 }
@@ -163,7 +163,8 @@ impl HttpBody for PacedBody {
         let (sender, written) = oneshot::channel();
         self.written = Some(written);
         UNSENT_SINCE.with(|since| since.set(Some(Instant::now())));
-        Poll::Ready(Some(Ok(frame.map_data(|bytes| Bytes::from_owner(Chunk { bytes, _written: sender })))))
+        let frame = frame.map_data(|bytes| Bytes::from_owner(Chunk { bytes, _written: sender }));
+        Poll::Ready(Some(Ok(frame)))
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -98,7 +98,7 @@ async fn closes_the_connection_of_a_stalled_client_but_not_of_a_slow_one() {
     let mut buffer = vec![0; 256 << 10];
     // Reads slowly until the stalled connection is closed.
     let reading = async {
-        while port.limiter.open() == 2 || received < buffer.len() {
+        while port.limiter.open_count() == 2 || received < buffer.len() {
             received += slow.read(&mut buffer).await.unwrap();
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -122,13 +122,13 @@ async fn new_connections_replace_idle_and_stalled_ones_at_the_limit() {
     let (mut stalled, mut kept) = (port.connect_stalled().await, port.connect().await);
     request(&mut kept, "/healthz").await;
     read_until(&mut kept, "ok\n").await.unwrap();
-    port.wait_until("the limit is reached", |limiter| limiter.open() == 4).await;
+    port.wait_until("the limit is reached", |limiter| limiter.open_count() == 4).await;
     let mut probes = Vec::new();
     for evicted in 1..=3 {
         let mut probe = port.connect().await;
         request(&mut probe, "/healthz").await;
         read_until(&mut probe, "ok\n").await.unwrap();
-        port.wait_until("one connection is evicted", |limiter| limiter.closed() == evicted).await;
+        port.wait_until("one connection is evicted", |limiter| limiter.closed_count() == evicted).await;
         probes.push(probe);
     }
     for closed in [&mut silent, &mut incomplete, &mut stalled] {
@@ -160,7 +160,7 @@ async fn evicts_idle_connections_before_one_with_a_running_request() {
         read_until(&mut other, "ok\n").await.unwrap();
         others.push(other);
     }
-    assert_eq!(port.limiter.closed(), 5);
+    assert_eq!(port.limiter.closed_count(), 5);
     port.late_permits.add_permits(1);
     read_until(&mut waiting, "late\n").await.unwrap();
 }
@@ -197,7 +197,7 @@ async fn runs_no_scan_for_clients_that_disconnected() {
         port.wait_until("the request is received", |_| requests.load(SeqCst) == n).await;
     }
     starts.recv().await.unwrap();
-    port.wait_until("all clients have disconnected", |limiter| limiter.open() == 0).await;
+    port.wait_until("all clients have disconnected", |limiter| limiter.open_count() == 0).await;
     let mut last = port.connect().await;
     request(&mut last, "/scan").await;
     port.wait_until("the last request is received", |_| requests.load(SeqCst) == 101).await;

@@ -21,7 +21,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_stream::wrappers::ReceiverStream;
 
 /// Accepted connections that may wait for the server.
-const ACCEPTED_QUEUE: usize = 16;
+const MAX_QUEUED_CONNECTIONS: usize = 16;
 /// Pause after a failed accept, usually for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -35,10 +35,10 @@ enum OpenError {
     Register(io::Error),
     #[error("the client sent nothing within {HANDSHAKE_TIMEOUT:?}")]
     SilentClient,
-    #[error("{peer}: {source}")]
-    Handshake { peer: SocketAddr, source: io::Error },
-    #[error("{peer}: no handshake within {HANDSHAKE_TIMEOUT:?}")]
-    HandshakeTimeout { peer: SocketAddr },
+    #[error("{client}: {source}")]
+    Handshake { client: SocketAddr, source: io::Error },
+    #[error("{client}: no handshake within {HANDSHAKE_TIMEOUT:?}")]
+    HandshakeTimeout { client: SocketAddr },
 }
 
 impl OpenError {
@@ -57,28 +57,28 @@ struct ServingRuntime {
     handle: Handle,
     write_mode: WriteMode,
     /// Number of its open connections.
-    open: Arc<AtomicUsize>,
-    accepted: mpsc::Sender<io::Result<Connection>>,
+    open_count: Arc<AtomicUsize>,
+    to_server: mpsc::Sender<io::Result<Connection>>,
 }
 
 impl ServingRuntime {
     fn new(handle: &Handle, write_mode: WriteMode) -> (Self, Incoming) {
-        let (accepted, incoming) = mpsc::channel(ACCEPTED_QUEUE);
-        let runtime = Self { handle: handle.clone(), write_mode, open: Arc::default(), accepted };
+        let (to_server, incoming) = mpsc::channel(MAX_QUEUED_CONNECTIONS);
+        let runtime = Self { handle: handle.clone(), write_mode, open_count: Arc::default(), to_server };
         (runtime, ReceiverStream::new(incoming))
     }
 
-    /// Opens a connection on this runtime, and passes it to the server or its error to `failed`.
+    /// Opens a connection on this runtime, and passes it to the server or its error to `to_log`.
     fn spawn_open(
         &self,
         tcp: std::net::TcpStream,
         permit: ConnectionPermit,
         tls: Option<PortTls>,
         period: &AcceptPeriod,
-        failed: mpsc::Sender<OpenError>,
+        to_log: mpsc::Sender<OpenError>,
     ) {
-        let guard = ConnectionGuard::new(permit, &self.open);
-        let accepted = self.accepted.clone();
+        let guard = ConnectionGuard::new(permit, &self.open_count);
+        let to_server = self.to_server.clone();
         let write_mode = self.write_mode;
         let handed_over = period.handed_over.clone();
         self.handle.spawn(async move {
@@ -90,16 +90,16 @@ impl ServingRuntime {
                 Ok(socket) => {
                     let connection = Connection::new(socket, write_mode, guard, handed_over);
                     // Sending fails only if the server has ended.
-                    _ = accepted.send(Ok(connection)).await;
+                    _ = to_server.send(Ok(connection)).await;
                 }
                 // The log is rate-limited, so a full channel may drop the error.
-                Err(error) => _ = failed.try_send(error),
+                Err(error) => _ = to_log.try_send(error),
             }
         });
     }
 }
 
-/// Accepts connections for the current runtime. Meant for large messages.
+/// Accepts connections for the current runtime. They use vectored writes, which suit large messages.
 ///
 /// # Errors
 /// The listener can't be registered with the runtime.
@@ -114,8 +114,9 @@ pub fn incoming(
 }
 
 /// Accepts connections for several runtimes, one stream for each. A connection is given to the runtime that has the
-/// fewest, and stays there. Meant for small messages. Must be called within a runtime, which then accepts; handshakes
-/// run on the runtime that serves the connection.
+/// fewest, and stays there. Its writes are copied into one buffer, which suits small messages.
+///
+/// The accept loop runs on the current runtime, and each handshake on the runtime that serves the connection.
 ///
 /// # Errors
 /// The listener can't be registered with the runtime, or `runtimes` is empty.
@@ -141,12 +142,12 @@ fn listen(
     }
     let Listener { socket, period } = listener.into();
     socket.set_nonblocking(true)?;
-    tokio::spawn(accept(TcpListener::from_std(socket)?, period, tls, limiter, runtimes));
+    tokio::spawn(accept_loop(TcpListener::from_std(socket)?, period, tls, limiter, runtimes));
     Ok(())
 }
 
 /// Accepts connections until `period` or one of the servers has ended.
-async fn accept(
+async fn accept_loop(
     listener: TcpListener,
     period: AcceptPeriod,
     tls: Option<PortTls>,
@@ -154,18 +155,12 @@ async fn accept(
     runtimes: Vec<ServingRuntime>,
 ) {
     let mut log = FailureLog::default();
-    let (failed, mut failures) = mpsc::channel::<OpenError>(1);
-    let mut server_ended = select_all(runtimes.iter().map(|runtime| Box::pin(runtime.accepted.closed())));
+    let (to_log, mut failures) = mpsc::channel::<OpenError>(1);
+    let mut server_ended = select_all(runtimes.iter().map(|runtime| Box::pin(runtime.to_server.closed())));
     let mut period_ended = std::pin::pin!(period.ended());
-    let next = || async {
-        period.begun.cancelled().await;
-        let (tcp, client) = listener.accept().await?;
-        // The serving runtime registers the socket again.
-        io::Result::Ok((tcp.into_std()?, client))
-    };
     loop {
         let accepted = tokio::select! {
-            // The ends come first, so that nothing is accepted after a handover.
+            // Shutdown is checked first, so that nothing is accepted after a handover.
             biased;
             () = &mut period_ended => return,
             _ = &mut server_ended => return,
@@ -173,7 +168,7 @@ async fn accept(
                 log.warn(error.summary(), &error);
                 continue;
             }
-            accepted = next() => accepted,
+            accepted = accept_next(&listener, &period) => accepted,
         };
         let (tcp, client) = match accepted {
             Ok(accepted) => accepted,
@@ -184,10 +179,17 @@ async fn accept(
             }
         };
         let Some(permit) = limiter.admit(client).await else { continue };
-        let least_busy = runtimes.iter().min_by_key(|runtime| runtime.open.load(Ordering::Relaxed));
+        let least_busy = runtimes.iter().min_by_key(|runtime| runtime.open_count.load(Ordering::Relaxed));
         let runtime = least_busy.expect("`listen` requires a runtime");
-        runtime.spawn_open(tcp, permit, tls.clone(), &period, failed.clone());
+        runtime.spawn_open(tcp, permit, tls.clone(), &period, to_log.clone());
     }
+}
+
+/// Accepts one connection once `period` has begun. Deregisters its socket, so that another runtime can serve it.
+async fn accept_next(listener: &TcpListener, period: &AcceptPeriod) -> io::Result<(std::net::TcpStream, SocketAddr)> {
+    period.begun.cancelled().await;
+    let (tcp, client) = listener.accept().await?;
+    Ok((tcp.into_std()?, client))
 }
 
 /// Registers a connection with the current runtime, and does the TLS handshake. Without TLS, it waits for the client's
@@ -212,15 +214,15 @@ async fn open_socket(
 
 /// Does the handshake within its time limit, and records the outcome.
 async fn tls_handshake(tcp: TcpStream, tls: &PortTls, slot: &ConnectionSlot) -> Result<Box<dyn Socket>, OpenError> {
-    let peer = slot.remote_addr();
+    let client = slot.remote_addr();
     let mut speaks_tls = false;
     let handshake = async {
         speaks_tls = begins_with_tls(&tcp).await?;
         accept_tls(tcp, (tls.server)(), slot).await
     };
     let result = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
-        Ok(result) => result.map_err(|source| OpenError::Handshake { peer, source }),
-        Err(_) => Err(OpenError::HandshakeTimeout { peer }),
+        Ok(result) => result.map_err(|source| OpenError::Handshake { client, source }),
+        Err(_) => Err(OpenError::HandshakeTimeout { client }),
     };
     tls.handshakes.record(match &result {
         Ok(_) => Outcome::Succeeded,
@@ -278,7 +280,7 @@ mod tests {
         let _active = client(addr).await?;
         let _connection = next(&mut accepted).await;
         assert_eq!(silent.read(&mut [0]).await?, 0, "the silent connection is open");
-        assert_eq!(limiter.open(), 1);
+        assert_eq!(limiter.open_count(), 1);
         Ok(())
     }
 
@@ -305,7 +307,8 @@ mod tests {
         let addr = listener.local_addr()?;
         let here = [Handle::current(), Handle::current()];
         let mut streams = incoming_balanced(listener, None, ConnectionLimiter::new(8), &here)?;
-        let (mut second, mut first) = (streams.pop().expect("two"), streams.pop().expect("two"));
+        let mut second = streams.pop().expect("two streams");
+        let mut first = streams.pop().expect("two streams");
         let mut clients = Vec::new();
         for _ in 0..4 {
             clients.push(client(addr).await?);
@@ -315,6 +318,7 @@ mod tests {
         for _ in 0..2 {
             clients.push(client(addr).await?);
         }
+        // This completes only if both new connections went to the runtime that had none left.
         let _new = [next(&mut second).await, next(&mut second).await];
         Ok(())
     }

@@ -3,7 +3,7 @@
 
 use crate::engine as wire;
 use crate::inferencecache::{CacheStateUpdate, RegisteredReplica, ReplicaStats, registered_replica::State};
-use crate::ingest::{self, DropCounts, Report, TIMESTAMP_NOW};
+use crate::ingest::{self, DropCounts, TIMESTAMP_NOW};
 use bytes::Bytes;
 use prefixd_index::EngineSummary;
 use prefixd_index::delta::{EngineDelta, Heartbeat, PackedHashes, RemovedHashes, Stats, Update};
@@ -17,7 +17,7 @@ pub const MAX_REPORT_BYTES: usize = 256 << 10;
 /// Maximum number of orphans in one call of FindAncestors. An orphan is a run of blocks whose parent the producer
 /// doesn't know.
 pub const MAX_ORPHANS: usize = 16;
-/// Blocks of an orphan that FindAncestors compares.
+/// Maximum number of blocks of an orphan that FindAncestors compares.
 pub const MAX_ORPHAN_BLOCKS: usize = 1_024;
 
 /// Why a registration or a report is rejected.
@@ -92,8 +92,8 @@ pub fn registration(message: wire::RegisterRequest, cluster_id: u128) -> Result<
 /// A field is missing or invalid.
 pub fn report(message: wire::ReportRequest, drops: &mut DropCounts) -> Result<EngineDelta, InvalidMessage> {
     let wire::ReportRequest { epoch, sequence, cleared, removed, update, leaving, period } = message;
-    let fields = update.ok_or(InvalidMessage::Missing { field: "update" })?;
-    check_ids(&fields.tenant_id, &fields.model_id, &fields.replica_id)?;
+    let update = update.ok_or(InvalidMessage::Missing { field: "update" })?;
+    check_ids(&update.tenant_id, &update.model_id, &update.replica_id)?;
     if sequence == 0 {
         return Err(InvalidMessage::Zero { field: "sequence" });
     }
@@ -102,13 +102,13 @@ pub fn report(message: wire::ReportRequest, drops: &mut DropCounts) -> Result<En
         sequence,
         period_us: period,
         is_cleared: cleared,
-        removed: removed.into_iter().map(removed_hashes).collect::<Result<_, _>>()?,
-        update: convert_update(&fields, drops)?,
+        removed: removed.into_iter().map(convert_removal).collect::<Result<_, _>>()?,
+        update: convert_update(&update, drops)?,
         is_leaving: leaving,
     })
 }
 
-/// Converts a heartbeat that arrived at a cluster time, in microseconds.
+/// Converts a heartbeat that arrived at the cluster time `at_us`.
 pub fn heartbeat(message: &wire::HeartbeatRequest, at_us: u64) -> (ReplicaId, Heartbeat) {
     let id = ReplicaId {
         tenant: message.tenant_id.clone(),
@@ -116,7 +116,7 @@ pub fn heartbeat(message: &wire::HeartbeatRequest, at_us: u64) -> (ReplicaId, He
         replica: message.replica_id.clone(),
     };
     let current_us = at_us.saturating_sub(message.report_delay_ms.saturating_mul(1_000));
-    let stats = message.stats.as_ref().map(ingest::stats);
+    let stats = message.stats.as_ref().map(ingest::convert_stats);
     let heartbeat = Heartbeat {
         epoch: message.epoch,
         at_us,
@@ -146,7 +146,7 @@ pub fn heartbeat_message(id: ReplicaId, heartbeat: &Heartbeat) -> wire::Heartbea
     }
 }
 
-/// Converts statistics to their message. They include neither the replica's id nor its client's version.
+/// Converts statistics to their message. `replica_id` and `client_version` are left empty.
 pub(crate) fn stats_message(stats: &Stats) -> ReplicaStats {
     ReplicaStats {
         replica_id: String::new(),
@@ -163,7 +163,7 @@ pub(crate) fn stats_message(stats: &Stats) -> ReplicaStats {
     }
 }
 
-fn removed_hashes(message: wire::RemovedPrefixes) -> Result<RemovedHashes, InvalidMessage> {
+fn convert_removal(message: wire::RemovedPrefixes) -> Result<RemovedHashes, InvalidMessage> {
     let wire::RemovedPrefixes { adapter_id, prefix_hashes } = message;
     let are_hashes_valid = prefix_hashes.iter().all(|hash| (1..=MAX_HASH_BYTES).contains(&hash.len()));
     if !are_hashes_valid || adapter_id.len() > MAX_ID_BYTES {
@@ -173,14 +173,16 @@ fn removed_hashes(message: wire::RemovedPrefixes) -> Result<RemovedHashes, Inval
     Ok(RemovedHashes { adapter: adapter_id.into(), hashes })
 }
 
-/// Converts an update by the rules of ReportCacheState. [`Report`] implements them on encoded messages, so the update
-/// is encoded again, and its parts are joined.
-fn convert_update(fields: &CacheStateUpdate, drops: &mut DropCounts) -> Result<Update, InvalidMessage> {
-    let mut parts = Report::decode(Bytes::from(fields.encode_to_vec()))?;
+/// Converts an update by the rules of ReportCacheState. The update's own timestamp is ignored.
+///
+/// [`ingest::Report`] only accepts encoded messages and converts them in parts, so this function encodes the update
+/// again and joins the parts.
+fn convert_update(message: &CacheStateUpdate, drops: &mut DropCounts) -> Result<Update, InvalidMessage> {
+    let mut parts = ingest::Report::decode(Bytes::from(message.encode_to_vec()))?;
     let mut update = Update {
-        replica: fields.replica_id.clone(),
-        tenant: fields.tenant_id.clone(),
-        model: fields.model_id.clone(),
+        replica: message.replica_id.clone(),
+        tenant: message.tenant_id.clone(),
+        model: message.model_id.clone(),
         scheme: String::new(),
         timestamp_us: TIMESTAMP_NOW,
         entries: Vec::new(),
@@ -223,7 +225,7 @@ pub fn registered_replica(summary: EngineSummary) -> RegisteredReplica {
         EngineStatus::Silent => State::Silent,
         EngineStatus::Leaving => State::Leaving,
     };
-    let signed = |us| i64::try_from(us).unwrap_or(i64::MAX);
+    let saturating_i64 = |us| i64::try_from(us).unwrap_or(i64::MAX);
     RegisteredReplica {
         replica_id: id.replica,
         address: info.address,
@@ -235,8 +237,8 @@ pub fn registered_replica(summary: EngineSummary) -> RegisteredReplica {
         block_tokens: info.block_tokens,
         hash_scheme: info.scheme,
         adapters: info.adapters,
-        registered_us: signed(engine.registered_us),
-        last_report_us: signed(state.last_report_us),
+        registered_us: saturating_i64(engine.registered_us),
+        last_report_us: saturating_i64(state.last_report_us),
         state: status as i32,
         conflict: conflict.unwrap_or_default(),
     }

@@ -1,6 +1,7 @@
 //! Conversion of explained lookups to messages and to JSON.
 
 use crate::admin as wire;
+use crate::inferencecache::ReplicaScore;
 use crate::json::{hex, number};
 use crate::lookups::score_to_wire;
 use prefixd_index::{Explanation, Gate, InputKind, ReplicaDepth, ReplicaMatch, RunEnd, ScoreRef};
@@ -83,45 +84,10 @@ fn input_name(kind: InputKind) -> &'static str {
 
 /// Formats an explanation as JSON, with the protobuf field names as keys.
 pub fn to_json(response: &wire::ExplainRouteResponse) -> Value {
-    let replicas = response.replicas.iter().map(|replica| {
-        json!({
-            "replica_id": replica.replica_id,
-            "matched_blocks": replica.matched_blocks,
-            "matched_tokens": replica.matched_tokens,
-            "reported_tokens": replica.reported_tokens,
-            "end": replica.end,
-            "expired_us": replica.expired_us,
-            "next_hash": hex(&replica.next_hash),
-            "tier": replica.tier,
-            "freshness": number(replica.freshness),
-            "pressure_factor": number(replica.pressure_factor),
-            "slo_factor": number(replica.slo_factor),
-            "distinguishing_power": number(replica.distinguishing_power),
-            "score": number(replica.score),
-            "gate": replica.gate,
-        })
-    });
-    let recommended = response.recommended.iter().map(|score| {
-        json!({
-            "replica_id": score.replica_id,
-            "score": number(score.score),
-            "matched_tokens": score.matched_tokens,
-        })
-    });
-    let elsewhere = response.known_elsewhere.iter();
-    let elsewhere = elsewhere.map(|place| json!({"hash_scheme": place.hash_scheme, "adapter_id": place.adapter_id}));
-    let gaps = response.gaps.iter().map(|gap| {
-        json!({
-            "replica_id": gap.replica_id,
-            "registered": gap.registered,
-            "matched_blocks": gap.matched_blocks,
-            "deepest_block": gap.deepest_block,
-        })
-    });
     json!({
         "reason_code": response.reason_code,
         "gate": response.gate,
-        "recommended": recommended.collect::<Vec<_>>(),
+        "recommended": response.recommended.iter().map(score_to_json).collect::<Vec<_>>(),
         "input": response.input,
         "blocks": response.blocks,
         "tokens": response.tokens,
@@ -130,12 +96,52 @@ pub fn to_json(response: &wire::ExplainRouteResponse) -> Value {
         "routing_floor_score": number(response.routing_floor_score),
         "ttl_us": response.ttl_us,
         "serving_replicas": response.serving_replicas,
-        "replicas": replicas.collect::<Vec<_>>(),
+        "replicas": response.replicas.iter().map(replica_to_json).collect::<Vec<_>>(),
         "known_names": response.known_names,
-        "known_elsewhere": elsewhere.collect::<Vec<_>>(),
+        "known_elsewhere": response.known_elsewhere.iter().map(place_to_json).collect::<Vec<_>>(),
         "matching_block_tokens": response.matching_block_tokens,
         "registered_block_tokens": response.registered_block_tokens,
         "reported_block_tokens": response.reported_block_tokens,
-        "gaps": gaps.collect::<Vec<_>>(),
+        "gaps": response.gaps.iter().map(gap_to_json).collect::<Vec<_>>(),
     })
+}
+
+fn replica_to_json(replica: &wire::ExplainedReplica) -> Value {
+    json!({
+        "replica_id": replica.replica_id,
+        "matched_blocks": replica.matched_blocks,
+        "matched_tokens": replica.matched_tokens,
+        "reported_tokens": replica.reported_tokens,
+        "end": replica.end,
+        "expired_us": replica.expired_us,
+        "next_hash": hex(&replica.next_hash),
+        "tier": replica.tier,
+        "freshness": number(replica.freshness),
+        "pressure_factor": number(replica.pressure_factor),
+        "slo_factor": number(replica.slo_factor),
+        "distinguishing_power": number(replica.distinguishing_power),
+        "score": number(replica.score),
+        "gate": replica.gate,
+    })
+}
+
+fn score_to_json(score: &ReplicaScore) -> Value {
+    json!({
+        "replica_id": score.replica_id,
+        "score": number(score.score),
+        "matched_tokens": score.matched_tokens,
+    })
+}
+
+fn gap_to_json(gap: &wire::Gap) -> Value {
+    json!({
+        "replica_id": gap.replica_id,
+        "registered": gap.registered,
+        "matched_blocks": gap.matched_blocks,
+        "deepest_block": gap.deepest_block,
+    })
+}
+
+fn place_to_json(place: &wire::HashPlace) -> Value {
+    json!({"hash_scheme": place.hash_scheme, "adapter_id": place.adapter_id})
 }

@@ -1,8 +1,10 @@
 //! Conversion of updates and events to deltas of the log. Invalid items of a message are dropped and counted by
 //! [`DropReason`]; the rest is applied. The index relies on these checks.
 //!
-//! An *entry* of an update has a *chain* of block hashes, a *single* prefix hash, or both. Messages for
-//! [`RESERVED_TENANT`], the tenant of the self-test, are ignored without being counted.
+//! An *entry* of an update has a *chain* of block hashes, a *single* prefix hash, or both. Consecutive entries may be
+//! merged into one [`EntryGroup`]. A large message is converted in *parts*, each of which becomes one [`Update`].
+//!
+//! Messages for [`RESERVED_TENANT`], the tenant of the self-test, are ignored without being counted.
 
 use crate::codec::Received;
 use crate::inferencecache as wire;
@@ -58,7 +60,7 @@ pub struct DropCounts([u64; DropReason::COUNT]);
 
 impl DropCounts {
     /// Counts one drop.
-    pub fn count(&mut self, reason: DropReason) {
+    pub fn increment(&mut self, reason: DropReason) {
         self.add(reason, 1);
     }
 
@@ -99,11 +101,12 @@ const PREFIXES_FIELD: u32 = 6;
 const TOKEN_COUNTS_FIELD: u32 = 4;
 /// Maximum size of the token counts of the longest chain. An encoded int32 takes up to 10 bytes.
 const MAX_PACKED_COUNTS_BYTES: u64 = MAX_CHAIN_BLOCKS as u64 * 10;
-/// Encoded bytes of a message that one part covers at most.
+/// A part ends once this many bytes of the encoded message have been read.
 const PART_BYTES: usize = 256 << 10;
 
 impl Received for Report {
     fn decode(message: Bytes) -> Result<Self, DecodeError> {
+        // Calls the inherent method.
         Self::decode(message)
     }
 }
@@ -143,7 +146,7 @@ impl Report {
         &self.fields.tenant_id
     }
 
-    /// Tenant, model and replica of the report. They may be invalid.
+    /// Returns the tenant, model and replica ids, which have not been validated.
     pub fn names(&self) -> (&str, &str, &str) {
         (&self.fields.tenant_id, &self.fields.model_id, &self.fields.replica_id)
     }
@@ -166,15 +169,15 @@ impl Report {
             self.is_done = true;
             return Ok(None);
         }
-        if let Err(reason) = check_ids(&fields.replica_id, &fields.tenant_id, &fields.model_id) {
-            drops.count(reason);
+        if let Err(reason) = check_ids(&fields.tenant_id, &fields.model_id, &fields.replica_id) {
+            drops.increment(reason);
             self.is_done = true;
             return Ok(None);
         }
         let entries = self.next_groups(max_bytes, drops)?;
         self.is_done = self.unread_entries.is_empty();
         let fields = &self.fields;
-        let stats = if self.is_done { fields.stats.as_ref().map(stats) } else { None };
+        let stats = if self.is_done { fields.stats.as_ref().map(convert_stats) } else { None };
         if entries.is_empty() && stats.is_none() {
             return Ok(None);
         }
@@ -184,7 +187,7 @@ impl Report {
             model: fields.model_id.clone(),
             // Without entries the scheme is unused, and an invalid one must not reach the log.
             scheme: if entries.is_empty() { String::new() } else { fields.hash_scheme.clone() },
-            timestamp_us: timestamp_us(fields.timestamp_us),
+            timestamp_us: convert_timestamp(fields.timestamp_us),
             entries,
             stats,
         }))
@@ -197,20 +200,13 @@ impl Report {
         let mut groups: Vec<EntryGroup> = Vec::new();
         let mut bytes = 0;
         while let Some(encoded) = self.next_entry()? {
-            let groups_before = groups.len();
-            let last_bytes_before = groups.last().map_or(0, EntryGroup::estimated_bytes);
+            let group_count_before = groups.len();
+            let last_group_bytes_before = groups.last().map_or(0, EntryGroup::estimated_bytes);
             match scheme_check {
                 Ok(()) => add_encoded_entry(&mut groups, encoded, &self.default_adapter, drops)?,
-                Err(reason) => drops.count(reason),
+                Err(reason) => drops.increment(reason),
             }
-            // A valid entry either starts a group or extends the last group.
-            if let Some((last, earlier)) = groups.split_last() {
-                if groups.len() > groups_before {
-                    bytes += last.estimated_bytes() + last.adapter_bytes(earlier.last());
-                } else {
-                    bytes += last.estimated_bytes() - last_bytes_before;
-                }
-            }
+            bytes += added_bytes(&groups, group_count_before, last_group_bytes_before);
             if bytes >= max_bytes || self.unread_entries.len() <= unread_after_part {
                 break;
             }
@@ -234,10 +230,21 @@ impl Report {
     }
 }
 
+/// Returns the estimated size that one entry has added to `groups`, by starting a group or extending the last group.
+fn added_bytes(groups: &[EntryGroup], group_count_before: usize, last_group_bytes_before: usize) -> usize {
+    let Some((last, earlier)) = groups.split_last() else { return 0 };
+    let is_new_group = groups.len() > group_count_before;
+    if is_new_group {
+        last.estimated_bytes() + last.adapter_bytes(earlier.last())
+    } else {
+        last.estimated_bytes() - last_group_bytes_before
+    }
+}
+
 /// Counts the items of a report that nodes would drop.
 ///
 /// # Errors
-/// The bytes are not a valid message.
+/// The report is encoded and then decoded as on a node. Returns any error of the decoder.
 pub fn count_drops(report: &wire::CacheStateUpdate) -> Result<DropCounts, DecodeError> {
     let mut drops = DropCounts::default();
     let mut parts = Report::decode(report.encode_to_vec().into())?;
@@ -247,13 +254,13 @@ pub fn count_drops(report: &wire::CacheStateUpdate) -> Result<DropCounts, Decode
     Ok(drops)
 }
 
-/// Returns the reason why an event is dropped. An event that changes nothing anyway has no reason.
+/// Returns why an event is dropped, or `None` if it is valid or would be ignored anyway.
 pub fn event_drop_reason(message: &wire::CacheEvent) -> Option<DropReason> {
     let kind = message.r#type();
     if message.tenant_id == RESERVED_TENANT || matches!(kind, Type::Unspecified | Type::PrefixAdded) {
         return None;
     }
-    if let Err(reason) = check_ids(&message.replica_id, &message.tenant_id, &message.model_id) {
+    if let Err(reason) = check_ids(&message.tenant_id, &message.model_id, &message.replica_id) {
         return Some(reason);
     }
     if kind != Type::PrefixEvicted {
@@ -265,7 +272,7 @@ pub fn event_drop_reason(message: &wire::CacheEvent) -> Option<DropReason> {
 /// Converts an event. Returns `None` if it is invalid or changes nothing.
 pub fn event(message: wire::CacheEvent, drops: &mut DropCounts) -> Option<Event> {
     if let Some(reason) = event_drop_reason(&message) {
-        drops.count(reason);
+        drops.increment(reason);
         return None;
     }
     if message.tenant_id == RESERVED_TENANT {
@@ -276,7 +283,7 @@ pub fn event(message: wire::CacheEvent, drops: &mut DropCounts) -> Option<Event>
             EventKind::PrefixEvicted { hash: message.prefix_hash.to_vec(), adapter: message.adapter_id }
         }
         Type::AllCleared => EventKind::AllCleared,
-        Type::ReplicaUpdated => EventKind::ReplicaUpdated { timestamp_us: timestamp_us(message.timestamp_us) },
+        Type::ReplicaUpdated => EventKind::ReplicaUpdated { timestamp_us: convert_timestamp(message.timestamp_us) },
         Type::Unspecified | Type::PrefixAdded => return None,
     };
     Some(Event { kind, replica: message.replica_id, tenant: message.tenant_id, model: message.model_id })
@@ -294,18 +301,19 @@ fn add_encoded_entry(
     while encoded.has_remaining() {
         let (tag, wire_type) = decode_key(&mut encoded)?;
         let is_packed_counts = tag == TOKEN_COUNTS_FIELD && wire_type == WireType::LengthDelimited;
+        // Peek at the length, because `merge_field` decodes a packed field all at once.
         if is_packed_counts && decode_varint(&mut encoded.clone())? > MAX_PACKED_COUNTS_BYTES {
-            drops.count(DropReason::ChainTooLong);
+            drops.increment(DropReason::ChainTooLong);
             return Ok(());
         }
         entry.merge_field(tag, wire_type, &mut encoded, DecodeContext::default())?;
         if entry.block_hashes.len() > MAX_CHAIN_BLOCKS {
-            drops.count(DropReason::ChainTooLong);
+            drops.increment(DropReason::ChainTooLong);
             return Ok(());
         }
     }
     if let Err(reason) = add_decoded_entry(groups, &entry, default_adapter, drops) {
-        drops.count(reason);
+        drops.increment(reason);
     }
     Ok(())
 }
@@ -336,7 +344,7 @@ fn add_decoded_entry(
         // A chain needs no single hash.
         Err(DropReason::EmptyHash) => None,
         Err(reason) => {
-            drops.count(reason);
+            drops.increment(reason);
             None
         }
     };
@@ -384,7 +392,7 @@ fn check_scheme(scheme: &str) -> Result<(), DropReason> {
     if scheme.is_empty() { Err(DropReason::EmptyScheme) } else { check_id_length(scheme) }
 }
 
-fn check_ids(replica: &str, tenant: &str, model: &str) -> Result<(), DropReason> {
+fn check_ids(tenant: &str, model: &str, replica: &str) -> Result<(), DropReason> {
     if replica.is_empty() {
         return Err(DropReason::EmptyReplica);
     }
@@ -401,13 +409,13 @@ fn check_id_length(id: &str) -> Result<(), DropReason> {
     if id.len() > MAX_ID_BYTES { Err(DropReason::IdTooLong) } else { Ok(()) }
 }
 
-/// Converts the statistics of a replica, and discards values that aren't finite.
-pub(crate) fn stats(message: &wire::ReplicaStats) -> Stats {
-    let finite = |value: f32| if value.is_finite() { value } else { 0.0 };
+/// Converts the statistics of a replica. A value that isn't finite becomes 0, or `None` if it is optional.
+pub(crate) fn convert_stats(message: &wire::ReplicaStats) -> Stats {
+    let finite_or_zero = |value: f32| if value.is_finite() { value } else { 0.0 };
     Stats {
         cache_memory_bytes: message.cache_memory_bytes,
-        hit_rate: finite(message.hit_rate),
-        pressure: finite(message.pressure),
+        hit_rate: finite_or_zero(message.hit_rate),
+        pressure: finite_or_zero(message.pressure),
         t2_hit_tokens: message.t2_hit_tokens,
         t2_query_tokens: message.t2_query_tokens,
         load: EngineLoad {
@@ -420,7 +428,7 @@ pub(crate) fn stats(message: &wire::ReplicaStats) -> Stats {
 }
 
 /// Converts a timestamp. In a message, 0 or less means "now".
-fn timestamp_us(sent: i64) -> u64 {
+fn convert_timestamp(sent: i64) -> u64 {
     u64::try_from(sent).unwrap_or(TIMESTAMP_NOW)
 }
 

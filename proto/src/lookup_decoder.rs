@@ -10,7 +10,7 @@ use prost::{DecodeError, Message};
 
 /// Size from which a message is decoded in parts.
 const LONG_BYTES: usize = 16 << 10;
-/// Number of fields or packed values that one part decodes, which takes some tens of microseconds.
+/// Number of steps in a part, which takes tens of microseconds. A *step* decodes one field or one packed value.
 const PART_STEPS: usize = 1_024;
 /// Maximum number of fields that are decoded; further fields are ignored. This bounds the memory, because a hash of 2
 /// encoded bytes takes 32 bytes when decoded. It allows a hash and a token count for each block of the longest chain,
@@ -41,10 +41,10 @@ impl Received for ReceivedLookup {
 /// Decodes a message in parts.
 #[derive(Debug)]
 pub struct LookupDecoder {
-    message: LookupRouteRequest,
+    decoded: LookupRouteRequest,
     /// The fields that aren't decoded yet.
     rest: Bytes,
-    /// The packed field that is being decoded. It has no values between such fields.
+    /// The packed field that is being decoded. Once its values run out, decoding continues with `rest`.
     packed: PackedField,
     fields_left: usize,
 }
@@ -59,10 +59,10 @@ struct PackedField {
 impl LookupDecoder {
     fn new(message: Bytes) -> Self {
         let packed = PackedField::default();
-        Self { message: LookupRouteRequest::default(), rest: message, packed, fields_left: MAX_FIELDS }
+        Self { decoded: LookupRouteRequest::default(), rest: message, packed, fields_left: MAX_FIELDS }
     }
 
-    /// Size of the part that is not decoded yet.
+    /// Returns the number of bytes that aren't decoded yet.
     pub fn remaining_bytes(&self) -> usize {
         self.rest.len() + self.packed.values.len()
     }
@@ -75,9 +75,9 @@ impl LookupDecoder {
         for _ in 0..PART_STEPS {
             let PackedField { number, values } = &mut self.packed;
             if !values.is_empty() {
-                self.message.merge_field(*number, WireType::Varint, values, DecodeContext::default())?;
+                self.decoded.merge_field(*number, WireType::Varint, values, DecodeContext::default())?;
             } else if self.rest.is_empty() || self.fields_left == 0 {
-                return Ok(Some(std::mem::take(&mut self.message)));
+                return Ok(Some(std::mem::take(&mut self.decoded)));
             } else {
                 self.fields_left -= 1;
                 self.decode_field()?;
@@ -99,7 +99,7 @@ impl LookupDecoder {
                 return Ok(());
             }
         }
-        self.message.merge_field(number, wire_type, &mut self.rest, DecodeContext::default())
+        self.decoded.merge_field(number, wire_type, &mut self.rest, DecodeContext::default())
     }
 }
 
@@ -107,8 +107,10 @@ impl LookupDecoder {
 mod tests {
     use super::*;
 
+    /// Returns the decoded message and the number of parts.
     fn decode(message: Bytes) -> Result<(LookupRouteRequest, usize), DecodeError> {
-        let (mut decoder, mut parts) = (LookupDecoder::new(message), 1);
+        let mut decoder = LookupDecoder::new(message);
+        let mut parts = 1;
         loop {
             if let Some(message) = decoder.decode_part()? {
                 return Ok((message, parts));
@@ -141,7 +143,8 @@ mod tests {
     #[test]
     fn reads_only_the_first_fields() {
         let (decoded, _) = decode(lookup(MAX_FIELDS).encode_to_vec().into()).unwrap();
-        assert_eq!((decoded.block_hashes.len(), decoded.block_token_counts.len()), (MAX_FIELDS - 1, 0));
+        assert_eq!(decoded.block_hashes.len(), MAX_FIELDS - 1, "model_id is the first field");
+        assert!(decoded.block_token_counts.is_empty());
     }
 
     #[test]

@@ -30,7 +30,7 @@ pub fn request(message: &wire::LookupRouteRequest, max_tokens: usize) -> LookupR
 pub struct LookupReply<'a> {
     /// Answer of the index, or the reason for which there is none.
     pub answer: Result<&'a AnswerRef<'a>, Reason>,
-    /// Adapter of the request, which the response repeats if the answer asks for it.
+    /// Adapter of the request, which the response repeats if the answer has `adapter_echo` set.
     pub adapter: &'a str,
     /// Duration of the call in microseconds.
     pub latency_us: i64,
@@ -91,15 +91,11 @@ mod tests {
     use prefixd_index::{Index, LookupScratch, RankConfig};
 
     const NOW_US: u64 = 1_700_000_000_000_000;
+    const ALL_REPLICAS: u32 = 0;
     const HASHES: [[u8; 8]; 3] = [[1; 8], [2; 8], [3; 8]];
 
     #[test]
     fn prompt_text_and_too_many_tokens_count_as_untokenized() {
-        let ask = |tokens: usize, text: &str| wire::LookupRouteRequest {
-            token_ids: vec![1; tokens],
-            prompt_text: text.into(),
-            ..Default::default()
-        };
         for (tokens, text, kept, prompt) in [
             (0, "", 0, Prompt::Absent),
             (0, "hi", 0, Prompt::Untokenized),
@@ -107,17 +103,15 @@ mod tests {
             (4, "", 4, Prompt::Absent),
             (5, "", 0, Prompt::Untokenized),
         ] {
-            let message = ask(tokens, text);
-            let asked = request(&message, 4);
-            assert_eq!((asked.token_ids.len(), asked.prompt), (kept, prompt), "{tokens} {text}");
+            let message =
+                wire::LookupRouteRequest { token_ids: vec![1; tokens], prompt_text: text.into(), ..Default::default() };
+            let converted = request(&message, 4);
+            assert_eq!(converted.token_ids.len(), kept, "{tokens} {text}");
+            assert_eq!(converted.prompt, prompt, "{tokens} {text}");
         }
     }
 
-    fn look_up(index: &Index, model: &str) -> wire::LookupRouteResponse {
-        look_up_best(index, model, 0)
-    }
-
-    fn look_up_best(index: &Index, model: &str, max_replicas: u32) -> wire::LookupRouteResponse {
+    fn look_up(index: &Index, model: &str, max_replicas: u32) -> wire::LookupRouteResponse {
         let message = wire::LookupRouteRequest {
             model_id: model.into(),
             tenant_id: "t".into(),
@@ -128,8 +122,9 @@ mod tests {
             block_token_counts: vec![256; HASHES.len()],
             ..Default::default()
         };
-        let (config, mut scratch) = (RankConfig::default(), LookupScratch::default());
-        index.view().with_answer_unless(&request(&message, 10), NOW_US, &config, &mut scratch, &|| false, |answer| {
+        let config = RankConfig::default();
+        let mut scratch = LookupScratch::default();
+        index.view().with_answer(&request(&message, 10), NOW_US, &config, &mut scratch, &|| false, |answer| {
             LookupReply {
                 answer: Ok(answer),
                 adapter: &message.adapter_id,
@@ -159,35 +154,52 @@ mod tests {
         let batch = Batch { session: 1, sequence: 1, deltas };
         index.apply(1, &StampedCommand { stamp_us: NOW_US, command: Command::Deltas(vec![batch]) });
 
-        let found = look_up(&index, "m");
-        assert_eq!((found.reason_code.as_str(), found.adapter_id.as_str()), ("PREFIX_MATCH", "sql"));
-        assert_eq!((found.replica_scores.len(), found.lookup_latency_us), (2, 7));
+        let found = look_up(&index, "m", ALL_REPLICAS);
+        assert_eq!(found.reason_code, "PREFIX_MATCH");
+        assert_eq!(found.adapter_id, "sql");
+        assert_eq!(found.replica_scores.len(), 2);
+        assert_eq!(found.lookup_latency_us, 7);
         let best = found.replica_scores.first().unwrap();
-        assert_eq!((best.replica_id.as_str(), best.matched_tokens, best.tier), ("replica-a", 768, 2));
-        assert!(best.score > 0.0 && best.estimated_cache_hit_prob > 0.0);
-        let best = look_up_best(&index, "m", 1);
-        assert_eq!(best.replica_scores, found.replica_scores[..1]);
-        let refused = look_up(&index, "");
-        assert_eq!((refused.reason_code.as_str(), refused.replica_scores.len()), ("NO_HINT", 0));
-        let late =
-            LookupReply { answer: Err(Reason::Timeout), adapter: "sql", latency_us: 0, max_replicas: 0 }.message();
-        assert_eq!((late.reason_code.as_str(), late.adapter_id.as_str()), ("TIMEOUT", ""));
+        assert_eq!(best.replica_id, "replica-a");
+        assert_eq!(best.matched_tokens, 768);
+        assert_eq!(best.tier, 2);
+        assert!(best.score > 0.0);
+        assert!(best.estimated_cache_hit_prob > 0.0);
+
+        let limited = look_up(&index, "m", 1);
+        assert_eq!(limited.replica_scores, found.replica_scores[..1]);
+
+        let without_model = look_up(&index, "", ALL_REPLICAS);
+        assert_eq!(without_model.reason_code, "NO_HINT");
+        assert_eq!(without_model.replica_scores.len(), 0);
+    }
+
+    #[test]
+    fn omits_the_adapter_if_there_is_no_answer() {
+        let response =
+            LookupReply { answer: Err(Reason::Timeout), adapter: "sql", latency_us: 0, max_replicas: ALL_REPLICAS }
+                .message();
+        assert_eq!(response.reason_code, "TIMEOUT");
+        assert_eq!(response.adapter_id, "");
     }
 
     #[test]
     fn converts_the_cache_state_in_order() {
         let load = EngineLoad { running_requests: Some(5), kv_capacity_tokens: Some(1 << 40), ..EngineLoad::default() };
         let stats = Stats { hit_rate: 0.5, t2_hit_tokens: 3, load, ..Stats::default() };
-        let sent = cache_state(CacheState {
+        let response = cache_state(CacheState {
             replicas: vec![("B".into(), stats), ("a".into(), Stats::default())],
             total_prefixes: 3,
             engines: Vec::new(),
         });
-        assert_eq!(sent.replicas.iter().map(|r| r.replica_id.as_str()).collect::<Vec<_>>(), ["B", "a"]);
-        let first = sent.replicas.first().unwrap();
-        assert_eq!((first.t2_hit_tokens, first.client_version.as_str()), (3, ""));
-        assert_eq!((first.running_requests, first.waiting_requests), (Some(5), None));
-        assert_eq!((first.kv_usage, first.kv_capacity_tokens), (None, Some(1 << 40)));
-        assert_eq!(sent.summary, Some(wire::CacheSummary { total_prefixes: 3, hot_prefixes: 0 }));
+        assert_eq!(response.replicas.iter().map(|r| r.replica_id.as_str()).collect::<Vec<_>>(), ["B", "a"]);
+        let first = response.replicas.first().unwrap();
+        assert_eq!(first.t2_hit_tokens, 3);
+        assert_eq!(first.client_version, "");
+        assert_eq!(first.running_requests, Some(5));
+        assert_eq!(first.waiting_requests, None);
+        assert_eq!(first.kv_usage, None);
+        assert_eq!(first.kv_capacity_tokens, Some(1 << 40));
+        assert_eq!(response.summary, Some(wire::CacheSummary { total_prefixes: 3, hot_prefixes: 0 }));
     }
 }

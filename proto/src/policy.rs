@@ -14,7 +14,7 @@ pub const MAX_BYTES: usize = 1 << 20;
 
 const VERSIONS: std::ops::RangeInclusive<u64> = 3..=7;
 /// First version in which a missing or zero `minimumMatchedTokens` means "no minimum".
-const VERSION_OF_MATCHED_TOKENS: u64 = 4;
+const FIRST_VERSION_WITH_ZERO_MINIMUM: u64 = 4;
 /// Longest time to live that is a whole number of microseconds.
 const MAX_TTL_NS: i64 = i64::MAX / 1_000 * 1_000;
 
@@ -142,9 +142,9 @@ impl PolicyDocument {
             return Err(PolicyError::UnsupportedVersion(version));
         }
         let mut set = PolicySet::default();
-        for StrictObject(policy) in policies.unwrap_or_default() {
-            let namespace = policy.namespace.clone().unwrap_or_default();
-            let policy = tenant_policy(&namespace, policy, version)?;
+        for StrictObject(fields) in policies.unwrap_or_default() {
+            let namespace = fields.namespace.clone().unwrap_or_default();
+            let policy = policy_from_fields(&namespace, fields, version)?;
             if !namespace.is_empty() {
                 set.policies.insert(namespace, policy);
             }
@@ -165,7 +165,7 @@ pub fn encode(set: &PolicySet) -> String {
     // Only the oldest version can express that `minimumMatchedTokens` is unset.
     let has_unset_minimum = set.policies.values().any(|policy| policy.minimum_matched_tokens.is_none());
     let version = if has_unset_minimum { *VERSIONS.start() } else { *VERSIONS.end() };
-    let policies = set.policies.iter().map(|(tenant, policy)| StrictObject(to_fields(tenant, policy))).collect();
+    let policies = set.policies.iter().map(|(tenant, policy)| StrictObject(policy_to_fields(tenant, policy))).collect();
     let quotas = set.quotas.iter().map(|(tenant, &quota)| {
         let max_index_entries = Some(i64::try_from(quota).unwrap_or(i64::MAX));
         StrictObject(TenantFields { tenant_id: Some(tenant.clone()), max_index_entries, ..TenantFields::default() })
@@ -174,7 +174,7 @@ pub fn encode(set: &PolicySet) -> String {
     serde_json::to_string(&fields).expect("strings and numbers are serializable")
 }
 
-fn to_fields(tenant: &str, policy: &TenantPolicy) -> PolicyFields {
+fn policy_to_fields(tenant: &str, policy: &TenantPolicy) -> PolicyFields {
     let to_ns = |us: u64| i64::try_from(us.saturating_mul(1_000)).unwrap_or(MAX_TTL_NS);
     let eviction = match policy.eviction {
         EvictionPolicy::Lfu => "lfu",
@@ -189,37 +189,31 @@ fn to_fields(tenant: &str, policy: &TenantPolicy) -> PolicyFields {
         lookup_timeout_ms: policy.lookup_timeout_ms.map(|ms| i32::try_from(ms).unwrap_or(i32::MAX)),
         eviction: Some(eviction.to_owned()),
         affinity_routing: policy.affinity_routing,
-        strategy: policy.strategy.map(|fields| {
-            StrictObject(StrategyFields {
-                enable_chain_matching: Some(fields.enable_chain_matching),
-                require_chain: Some(fields.require_chain),
-                enable_tenant_hot: Some(fields.enable_tenant_hot),
-            })
-        }),
+        strategy: policy.strategy.map(strategy_to_fields).map(StrictObject),
     }
 }
 
-fn tenant_policy(namespace: &str, policy: PolicyFields, version: u64) -> Result<TenantPolicy, PolicyError> {
-    let minimum_matched_tokens = match policy.minimum_matched_tokens {
-        None | Some(0) if version < VERSION_OF_MATCHED_TOKENS => None,
+fn policy_from_fields(namespace: &str, fields: PolicyFields, version: u64) -> Result<TenantPolicy, PolicyError> {
+    let minimum_matched_tokens = match fields.minimum_matched_tokens {
+        None | Some(0) if version < FIRST_VERSION_WITH_ZERO_MINIMUM => None,
         sent => Some(sent.unwrap_or(0)),
     };
-    let routing_floor_score = policy.routing_floor_score.map(|score| score as f32);
+    let routing_floor_score = fields.routing_floor_score.map(|score| score as f32);
     if routing_floor_score.is_some_and(|score| !score.is_finite()) {
         return Err(PolicyError::FloorOutOfRange { namespace: namespace.to_owned() });
     }
-    let strategy = policy.strategy.map(|StrictObject(fields)| strategy(fields));
+    let strategy = fields.strategy.map(|StrictObject(strategy)| strategy_from_fields(strategy));
     if strategy.is_some_and(|strategy| strategy.require_chain && !strategy.enable_chain_matching) {
         return Err(PolicyError::ContradictoryStrategy { namespace: namespace.to_owned() });
     }
     Ok(TenantPolicy {
-        ttl_us: policy.eviction_ttl_ns.and_then(ttl_us),
-        minimum_prefix_tokens: policy.minimum_prefix_tokens,
+        ttl_us: fields.eviction_ttl_ns.and_then(ttl_us),
+        minimum_prefix_tokens: fields.minimum_prefix_tokens,
         minimum_matched_tokens,
         routing_floor_score,
-        lookup_timeout_ms: policy.lookup_timeout_ms.and_then(|ms| u32::try_from(ms).ok()).filter(|ms| *ms > 0),
-        eviction: if policy.eviction.as_deref() == Some("lfu") { EvictionPolicy::Lfu } else { EvictionPolicy::Lru },
-        affinity_routing: policy.affinity_routing,
+        lookup_timeout_ms: fields.lookup_timeout_ms.and_then(|ms| u32::try_from(ms).ok()).filter(|ms| *ms > 0),
+        eviction: if fields.eviction.as_deref() == Some("lfu") { EvictionPolicy::Lfu } else { EvictionPolicy::Lru },
+        affinity_routing: fields.affinity_routing,
         strategy,
     })
 }
@@ -229,7 +223,15 @@ fn ttl_us(ns: i64) -> Option<u64> {
     u64::try_from(ns).ok().filter(|ns| *ns > 0).map(|ns| (ns / 1_000).max(1))
 }
 
-fn strategy(fields: StrategyFields) -> Strategy {
+fn strategy_to_fields(strategy: Strategy) -> StrategyFields {
+    StrategyFields {
+        enable_chain_matching: Some(strategy.enable_chain_matching),
+        require_chain: Some(strategy.require_chain),
+        enable_tenant_hot: Some(strategy.enable_tenant_hot),
+    }
+}
+
+fn strategy_from_fields(fields: StrategyFields) -> Strategy {
     let default = Strategy::default();
     Strategy {
         enable_chain_matching: fields.enable_chain_matching.unwrap_or(default.enable_chain_matching),
@@ -286,14 +288,16 @@ mod tests {
             assert_eq!(policy(version, fields).minimum_matched_tokens, matched, "{version} {fields}");
         }
         let bare = policy(7, "");
-        assert_eq!((bare.routing_floor_score, bare.affinity_routing, bare.strategy), (None, None, None));
+        assert_eq!(bare.routing_floor_score, None);
+        assert_eq!(bare.affinity_routing, None);
+        assert_eq!(bare.strategy, None);
         assert_eq!(policy(3, r#""routingFloorScore":0,"affinityRouting":false"#).routing_floor_score, Some(0.0));
         let partial = policy(6, r#""strategy":{"enableTenantHot":false}"#).strategy;
         assert_eq!(partial, Some(Strategy { enable_tenant_hot: false, ..Strategy::default() }));
     }
 
     #[test]
-    fn normalizes_values() {
+    fn normalizes_policy_values() {
         for (ns, us) in [
             ("0", None),
             ("-5", None),
@@ -311,8 +315,13 @@ mod tests {
         {
             assert_eq!(policy(7, &format!(r#""eviction":"{name}""#)).eviction, eviction, "{name}");
         }
+    }
+
+    #[test]
+    fn clamps_negative_quotas_and_skips_unset_and_unnamed_ones() {
         let text = br#"{"version":7,"policies":null,"tenants":[{"tenantID":"a","maxIndexEntries":-3},
-            {"tenantID":"b","maxIndexEntries":1},{"tenantID":"b"},{"tenantID":"","maxIndexEntries":1},{"tenantID":"c"}]}"#;
+            {"tenantID":"b","maxIndexEntries":1},{"tenantID":"b"},{"tenantID":"","maxIndexEntries":1},
+            {"tenantID":"c"}]}"#;
         let set = decode(text).unwrap();
         assert_eq!(set.quotas.into_iter().collect::<Vec<_>>(), [("a".to_owned(), 0)]);
     }
@@ -350,7 +359,8 @@ mod tests {
             r#"{"version":7,"policies":[{"namespace":"t","minimumPrefixTokens":1.5}]}"#,
             r#"{"version":7,"policies":[{"namespace":"t","routingFloorScore":1e300}]}"#,
             r#"{"version":7,"policies":[{"namespace":"t","evictionTTL":9223372036854775808}]}"#,
-            r#"{"version":7,"policies":[{"namespace":"t","strategy":{"requireChain":true,"enableChainMatching":false}}]}"#,
+            r#"{"version":7,"policies":[{"namespace":"t",
+                "strategy":{"requireChain":true,"enableChainMatching":false}}]}"#,
             r#"{"version":7,"policies":[{"namespace":"t","strategy":{"other":true}}]}"#,
             r#"{"version":7,"tenants":[{"tenantID":"t","maxIndexEntries":1.5}]}"#,
             r#"{"version":7,"tenants":[{"tenantID":"t","isolationMode":1}]}"#,
@@ -397,13 +407,13 @@ mod tests {
     proptest::proptest! {
         #![proptest_config(prefixd_test_seeds::proptest_config(256))]
         #[test]
-        fn never_panics(text: Vec<u8>, cut in 0usize..400, byte: u8) {
+        fn never_panics(text: Vec<u8>, offset in 0usize..400, byte: u8) {
             let _ = decode(&text);
-            let mut near = br#"{"version":7,"policies":[{"namespace":"t","evictionTTL":1,"routingFloorScore":5,
+            let mut mutated = br#"{"version":7,"policies":[{"namespace":"t","evictionTTL":1,"routingFloorScore":5,
                 "strategy":{"requireChain":true}}],"tenants":[{"tenantID":"t","maxIndexEntries":1}]}"#.to_vec();
-            let at = cut % near.len();
-            near[at] = byte;
-            let _ = decode(&near);
+            let at = offset % mutated.len();
+            mutated[at] = byte;
+            let _ = decode(&mutated);
         }
     }
 }

@@ -36,7 +36,7 @@ impl fmt::Display for ServerPort {
     }
 }
 
-/// Kind of a failed call. A [`Status`] only lends its source, so the variants hold the message of the innermost cause.
+/// Kind of a failed call. A source can't be moved out of a [`Status`], so variants keep the innermost source as text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallFailure {
     /// The deadline of the caller has passed.
@@ -61,19 +61,19 @@ pub enum CallFailure {
 impl CallFailure {
     /// Classifies a status. Only a status that was created on this side of the connection has a source.
     pub fn from_status(status: &Status) -> Self {
-        let sources = || causes(status.source());
-        let innermost = || sources().last().map_or_else(|| status.message().to_owned(), ToString::to_string);
-        if sources().any(|cause| cause.is::<ConnectError>()) {
-            return Self::Unreachable(innermost());
+        let sources = || error_chain(status.source());
+        let innermost_message = || sources().last().map_or_else(|| status.message().to_owned(), ToString::to_string);
+        if sources().any(|source| source.is::<ConnectError>()) {
+            return Self::Unreachable(innermost_message());
         }
-        if sources().any(|cause| cause.is::<TimeoutExpired>()) {
+        if sources().any(|source| source.is::<TimeoutExpired>()) {
             return Self::Deadline;
         }
-        if sources().any(|cause| cause.is::<prost::DecodeError>()) {
-            return Self::Unreadable(innermost());
+        if sources().any(|source| source.is::<prost::DecodeError>()) {
+            return Self::Unreadable(innermost_message());
         }
         if status.source().is_some() {
-            return Self::Broken(innermost());
+            return Self::Broken(innermost_message());
         }
         match status.code() {
             Code::Cancelled if status.message() == SERVER_TIMEOUT => Self::Deadline,
@@ -82,9 +82,9 @@ impl CallFailure {
         }
     }
 
-    /// Classifies an error of connecting.
+    /// Classifies an error that occurred while connecting.
     pub fn from_connect_error(error: &(dyn Error + 'static)) -> Self {
-        Self::Unreachable(causes(Some(error)).last().unwrap_or(error).to_string())
+        Self::Unreachable(error_chain(Some(error)).last().unwrap_or(error).to_string())
     }
 
     /// Describes the failure of a call to `port`. The text continues a sentence that begins with the name of the peer.
@@ -135,7 +135,7 @@ pub fn describe_error(status: &Status, port: ServerPort) -> String {
 
 /// True if a call failed because nothing listens at the peer's address.
 pub fn is_connection_refused(status: &Status) -> bool {
-    let mut io_errors = causes(status.source()).filter_map(|cause| cause.downcast_ref::<io::Error>());
+    let mut io_errors = error_chain(status.source()).filter_map(|source| source.downcast_ref::<io::Error>());
     io_errors.any(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
@@ -148,7 +148,7 @@ pub fn deadline_exceeded() -> Status {
 
 /// Iterates over an error and its sources. The error inside an [`io::Error`] is included, although it is not its
 /// source.
-fn causes<'a>(outermost: Option<&'a (dyn Error + 'static)>) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+fn error_chain<'a>(outermost: Option<&'a (dyn Error + 'static)>) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     std::iter::successors(outermost, |&error| {
         let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
         inner.map(|inner| inner as &(dyn Error + 'static)).or_else(|| error.source())
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     /// A status that was created on this side.
-    fn local(code: Code, error: impl Error + Send + Sync + 'static) -> Status {
+    fn local_status(code: Code, error: impl Error + Send + Sync + 'static) -> Status {
         let mut status = Status::new(code, "transport error");
         status.set_source(Arc::new(error));
         status
@@ -178,18 +178,24 @@ mod tests {
             (Status::cancelled("not now"), "answered Cancelled: not now"),
             (Status::from_error(Box::new(ConnectError(refused.into()))), "can't be reached: nobody listens"),
             (Status::from_error(Box::new(ConnectError(not_tls.into()))), "can't be reached: it does not speak TLS"),
-            (local(Code::Unknown, io::Error::other("reset")), "closed the connection (reset); is this the gRPC port"),
-            (local(Code::Unknown, io::Error::from(io::ErrorKind::TimedOut)), "has stopped answering on its connection"),
-            (local(Code::InvalidArgument, garbage), "sent a response that can't be decoded"),
+            (
+                local_status(Code::Unknown, io::Error::other("reset")),
+                "closed the connection (reset); is this the gRPC port",
+            ),
+            (
+                local_status(Code::Unknown, io::Error::from(io::ErrorKind::TimedOut)),
+                "has stopped answering on its connection",
+            ),
+            (local_status(Code::InvalidArgument, garbage), "sent a response that can't be decoded"),
             (Status::unimplemented(""), "does not know this call (Unimplemented); is this the gRPC port"),
             (Status::unimplemented("later"), "answered Unimplemented: later"),
             (Status::unavailable("no leader"), "answered Unavailable: no leader"),
             (Status::deadline_exceeded("too long"), "answered DeadlineExceeded: too long"),
             (Status::unknown(""), "answered Unknown without a message; is this the gRPC port"),
         ];
-        for (status, start) in rows {
+        for (status, expected_start) in rows {
             let text = describe_error(&status, ServerPort::Grpc);
-            assert!(text.starts_with(start), "{status:?}: {text}");
+            assert!(text.starts_with(expected_start), "{status:?}: {text}");
         }
         assert!(describe_error(&Status::unimplemented(""), ServerPort::Node).contains("the node port (--node-addr"));
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 
-/// What the protobuf name of a tier has before its short name.
+/// Prefix of the protobuf names of all tiers.
 const TIER_PREFIX: &str = "CACHE_TIER_";
 
 /// Why a message or one of its values can't be parsed. Reports are numbered from 1.
@@ -155,7 +155,7 @@ pub fn number(value: f32) -> f64 {
 ///
 /// # Errors
 /// The text is not JSON, or has an unknown field or an invalid value.
-pub fn lookup_request(text: &str) -> Result<pb::LookupRouteRequest, ParseError> {
+pub fn parse_lookup_request(text: &str) -> Result<pb::LookupRouteRequest, ParseError> {
     // serde would accept an array of the fields' values.
     if !text.trim_start().starts_with('{') {
         return Err(ParseError::RequestNotObject);
@@ -166,8 +166,8 @@ pub fn lookup_request(text: &str) -> Result<pb::LookupRouteRequest, ParseError> 
 /// Parses one or more reports, in sequence (as in JSON Lines) or in arrays.
 ///
 /// # Errors
-/// The text is not JSON, or has an unknown field or an invalid value.
-pub fn reports(text: &str) -> Result<Vec<Report>, ParseError> {
+/// The text is not JSON, contains no report, or has an unknown field or an invalid value.
+pub fn parse_reports(text: &str) -> Result<Vec<Report>, ParseError> {
     let mut reports = Vec::new();
     for value in serde_json::Deserializer::from_str(text).into_iter::<serde_json::Value>() {
         let values = match value.map_err(ParseError::Syntax)? {
@@ -186,12 +186,12 @@ fn parse_report(value: serde_json::Value, number: usize) -> Result<Report, Parse
         return Err(ParseError::ReportNotObject { number });
     }
     let is_event = value.get("type").is_some();
-    let read = if is_event {
+    let report = if is_event {
         pb::CacheEvent::deserialize(value).map(Report::Event)
     } else {
         pb::CacheStateUpdate::deserialize(value).map(Report::Update)
     };
-    read.map_err(|source| ParseError::InvalidReport { number, source })
+    report.map_err(|source| ParseError::InvalidReport { number, source })
 }
 
 #[cfg(test)]

@@ -2,13 +2,13 @@ use super::*;
 
 #[test]
 fn lookup_request_accepts_snake_case_and_camel_case() {
-    let snake = lookup_request(
+    let snake = parse_lookup_request(
         r#"{"model_id":"m","tenant_id":"t","prefix_hash":"0a","prefix_token_count":3,"hash_scheme":"s",
             "slo":{"ttft_ms":1,"tbt_ms":2},"block_hashes":["0b","0c0d"],"block_token_counts":[16,16],
             "token_ids":[1,2],"prompt_text":"p","adapter_id":"a"}"#,
     )
     .unwrap();
-    let camel = lookup_request(
+    let camel = parse_lookup_request(
         r#"{"modelId":"m","tenantId":"t","prefixHash":"0x0A","prefixTokenCount":3,"hashScheme":"s",
             "slo":{"ttftMs":1,"tbtMs":2},"blockHashes":["0B","0C0D"],"blockTokenCounts":[16,16],
             "tokenIds":[1,2],"promptText":"p","adapterId":"a"}"#,
@@ -17,7 +17,7 @@ fn lookup_request_accepts_snake_case_and_camel_case() {
     assert_eq!(snake, camel);
     assert_eq!(snake.block_hashes, [vec![0x0b], vec![0x0c, 0x0d]]);
     assert_eq!(snake.slo, Some(pb::Slo { ttft_ms: 1, tbt_ms: 2 }));
-    assert_eq!(lookup_request("{}").unwrap(), pb::LookupRouteRequest::default());
+    assert_eq!(parse_lookup_request("{}").unwrap(), pb::LookupRouteRequest::default());
 }
 
 #[test]
@@ -29,9 +29,9 @@ fn errors_name_the_invalid_value() {
         ("[]", "the request"),
     ] {
         assert!(
-            lookup_request(text).unwrap_err().to_string().contains(word),
+            parse_lookup_request(text).unwrap_err().to_string().contains(word),
             "{text}: {}",
-            lookup_request(text).unwrap_err()
+            parse_lookup_request(text).unwrap_err()
         );
     }
     for (text, word) in [
@@ -46,7 +46,11 @@ fn errors_name_the_invalid_value() {
         ("7", "message 1"),
         ("[[]]", "message 1"),
     ] {
-        assert!(reports(text).unwrap_err().to_string().contains(word), "{text}: {}", reports(text).unwrap_err());
+        assert!(
+            parse_reports(text).unwrap_err().to_string().contains(word),
+            "{text}: {}",
+            parse_reports(text).unwrap_err()
+        );
     }
 }
 
@@ -55,7 +59,7 @@ fn parses_reports_in_sequence_and_in_arrays() {
     let text = r#"{"replica_id":"r","prefixes":[{"block_hashes":["01"],"block_token_counts":[16],"tier":"t2"}]}
         [{"type":"PREFIX_EVICTED","prefixHash":"01"},{"type":4,"replicaId":"r"}]
         {"stats":{"hit_rate":0.5,"pressure":0.25,"cache_memory_bytes":7}}"#;
-    let reports = reports(text).unwrap();
+    let reports = parse_reports(text).unwrap();
     assert_eq!(reports.len(), 4);
     let Report::Update(first) = &reports[0] else { panic!("{reports:?}") };
     assert_eq!(first.prefixes[0].tier, pb::CacheTier::T2 as i32);

@@ -92,8 +92,15 @@ mod tests {
         write_atomically(&path, b"first").unwrap();
         write_atomically(&path, b"second").unwrap();
         assert_eq!(read_synced(&path, 10).unwrap().unwrap(), b"second");
-        assert!(read_synced(&path, 3).is_err());
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+        assert_eq!(read_synced(&path, 3).unwrap_err().kind(), io::ErrorKind::InvalidData);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no temporary file is left");
+    }
+
+    #[test]
+    fn removal_is_idempotent() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("unit");
+        write_atomically(&path, b"first").unwrap();
         remove_durably(&path).unwrap();
         remove_durably(&path).unwrap();
         assert_eq!(read_synced(&path, 10).unwrap(), None);

@@ -1,4 +1,5 @@
-//! Envelope of stored units such as the identity, manifests and log commands. The body is encoded with bincode 1.3.3.
+//! The *envelope* that frames a stored value, such as the identity, a manifest or a log command, so that foreign,
+//! damaged and newer data is recognized. Its *body* is the value, encoded with bincode 1.3.3.
 //!
 //! Layout, little-endian: magic (4 bytes), version (u16), body length (u32), body, xxh3_64 (u64) of everything before
 //! it.
@@ -12,7 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// First four bytes of a stored unit, which name its kind.
+/// First four bytes of an envelope, which name the kind of its value.
 pub type Magic = [u8; 4];
 
 /// Bytes of a [`Magic`].
@@ -31,7 +32,7 @@ pub const SMALL_BODY_LIMIT_BYTES: usize = 16 << 20;
 /// Error of reading or writing an envelope.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CodecError {
-    /// The bytes are another kind of unit, or none.
+    /// The bytes hold another kind of value, or are not an envelope.
     #[error("wrong magic: found \"{}\", expected \"{}\"", found.escape_ascii(), expected.escape_ascii())]
     WrongMagic {
         /// First four bytes.
@@ -71,10 +72,10 @@ pub enum CodecError {
     /// bincode can't encode the value, or can't decode a body whose checksum is right.
     #[error("malformed body: {0}")]
     Malformed(#[source] Arc<bincode::ErrorKind>),
-    /// The body is not the only valid encoding of its value.
+    /// The decoded value encodes to different bytes. Only the decoder of the log's state row checks this.
     #[error("malformed body: not the canonical encoding")]
     NotCanonical,
-    /// The body has a table of names, and a reference beyond its end.
+    /// A log command refers to a name beyond the end of its table of names. Raised by the Raft crate's decoder.
     #[error("malformed body: it refers to a name that isn't there")]
     UnknownName,
 }
@@ -117,7 +118,7 @@ pub fn encode_within<T: Serialize + ?Sized>(
 ) -> Result<Vec<u8>, CodecError> {
     // The length must fit its field in the header.
     let limit = limit.min(u32::MAX as usize);
-    let body_bytes = options(limit).serialized_size(value).map_err(|error| match *error {
+    let body_bytes = bincode_options(limit).serialized_size(value).map_err(|error| match *error {
         bincode::ErrorKind::SizeLimit => CodecError::TooLarge { bytes: limit.saturating_add(1), limit },
         _ => CodecError::Malformed(error.into()),
     })?;
@@ -125,7 +126,7 @@ pub fn encode_within<T: Serialize + ?Sized>(
     out.extend_from_slice(&magic);
     out.extend_from_slice(&version.to_le_bytes());
     out.extend_from_slice(&(body_bytes as u32).to_le_bytes());
-    options(limit).serialize_into(&mut out, value).map_err(|error| CodecError::Malformed(error.into()))?;
+    bincode_options(limit).serialize_into(&mut out, value).map_err(|error| CodecError::Malformed(error.into()))?;
     let checksum = xxh3_64(&out);
     out.extend_from_slice(&checksum.to_le_bytes());
     Ok(out)
@@ -154,7 +155,7 @@ pub(crate) fn check_header(magic: Magic, versions: RangeInclusive<u16>, bytes: &
     }
     let header = bytes.first_chunk::<HEADER_BYTES>().ok_or_else(torn)?;
     let version = (&header[VERSION_OFFSET..]).get_u16_le();
-    // The version comes before length and checksum, because a later version may have another layout.
+    // The version is checked before length and checksum, because a later version may have another layout.
     if !versions.contains(&version) {
         let (oldest, newest) = versions.into_inner();
         return Err(CodecError::UnsupportedVersion { found: version, oldest, newest });
@@ -180,7 +181,7 @@ pub fn decode_within<T: DeserializeOwned>(
     if body.len() > limit {
         return Err(CodecError::TooLarge { bytes: body.len(), limit });
     }
-    options(limit).deserialize(body).map_err(|error| CodecError::Malformed(error.into()))
+    bincode_options(limit).deserialize(body).map_err(|error| CodecError::Malformed(error.into()))
 }
 
 /// Calls [`decode_within`] with a limit of [`SMALL_BODY_LIMIT_BYTES`].
@@ -191,7 +192,7 @@ pub fn decode<T: DeserializeOwned>(magic: Magic, versions: RangeInclusive<u16>, 
     decode_within(magic, versions, bytes, SMALL_BODY_LIMIT_BYTES)
 }
 
-fn options(limit: usize) -> impl Options {
+fn bincode_options(limit: usize) -> impl Options {
     bincode::DefaultOptions::new().with_limit(limit as u64)
 }
 
@@ -259,7 +260,10 @@ mod tests {
         assert!(matches!(encode_within(MAGIC, 1, &big, 100), Err(CodecError::TooLarge { .. })));
         let bytes = encode(MAGIC, 1, &big).unwrap();
         assert!(matches!(decode_within::<Vec<u8>>(MAGIC, 1..=1, &bytes, 100), Err(CodecError::TooLarge { .. })));
-        // A list with a length beyond the end of the body must be an error, not a huge allocation.
+    }
+
+    #[test]
+    fn refuses_a_huge_list_length_without_allocating_it() {
         let only_length = encode(MAGIC, 1, &(u64::MAX / 2)).unwrap();
         assert!(matches!(decode::<Vec<u8>>(MAGIC, 1..=1, &only_length), Err(CodecError::Malformed(_))));
     }

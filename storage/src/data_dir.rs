@@ -6,7 +6,8 @@
 //! | `identity` | identity of the node | [`crate::identity`] |
 //! | `promise` | bootstrap promise | [`crate::identity`] |
 //! | `peer_disks` | what the node knows of its peers' disks | [`crate::identity`] |
-//! | `log.mark`, `log.redb` | log and vote | [`crate::log`] |
+//! | `log.redb` | the *store*: a database with the log and the vote | [`crate::log`] |
+//! | `log.mark` | the *witness*: a note of the store's last commit, which reveals lost commits | [`crate::log`] |
 //! | `snapshots/` | snapshot generations | [`crate::snapshot`] |
 //! | `restoring` | mark of an unfinished restore | `restoring` |
 //! | `damaged-N/` | files that were moved aside | `damaged` |
@@ -55,13 +56,13 @@ pub struct DataDir {
 /// Files that existed when the directory was opened, or that [`DataDir::create`] has added since.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Presence {
-    /// Commit witness of the log.
+    /// True if the commit witness of the log exists.
     pub witness: bool,
-    /// redb database of the log.
+    /// True if the redb database of the log exists.
     pub store: bool,
-    /// Identity.
+    /// True if the identity file exists.
     pub identity: bool,
-    /// Anything in `snapshots/`.
+    /// True if `snapshots/` is not empty.
     pub snapshots: bool,
 }
 
@@ -222,7 +223,7 @@ impl DataDir {
         }
         if !identity && witness {
             let witness_path = self.path.join(WITNESS_FILE_NAME);
-            let bytes = fs::read(&witness_path).map_err(|source| DataDirError::Io { path: witness_path, source })?;
+            let bytes = fs::read(&witness_path).map_err(DataDirError::io(&witness_path))?;
             if !is_unused_witness(&bytes) {
                 return incomplete(IDENTITY_FILE_NAME, WITNESS_FILE_NAME);
             }
@@ -279,7 +280,7 @@ impl DataDir {
         // Remove the files of an interrupted creation, newest first, so that another interruption leaves a valid state.
         for name in [STORE_FILE_NAME, WITNESS_FILE_NAME] {
             let path = self.path.join(name);
-            remove_durably(&path).map_err(|source| DataDirError::Io { path, source })?;
+            remove_durably(&path).map_err(DataDirError::io(&path))?;
         }
         RedbLog::create(&self.path, options)?;
         identity.write(&self.identity_path())?;
@@ -287,7 +288,7 @@ impl DataDir {
         Ok(())
     }
 
-    /// Reads the identity without changing its incarnation.
+    /// Reads the identity without changing its incarnation, the number of starts.
     ///
     /// # Errors
     /// The identity is missing, damaged or can't be read.
@@ -334,11 +335,11 @@ impl DataDir {
 /// Locks the directory for this process until the returned file is closed.
 fn take_lock(path: &Path) -> Result<File, DataDirError> {
     let lock_path = path.join(LOCK_FILE_NAME);
-    let io = |source| DataDirError::Io { path: lock_path.clone(), source };
-    let lock = OpenOptions::new().write(true).create(true).truncate(false).open(&lock_path).map_err(io)?;
+    let io_error = |source| DataDirError::Io { path: lock_path.clone(), source };
+    let lock = OpenOptions::new().write(true).create(true).truncate(false).open(&lock_path).map_err(io_error)?;
     flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|errno| match errno {
         rustix::io::Errno::WOULDBLOCK => DataDirError::InUse { path: path.to_owned() },
-        errno => io(errno.into()),
+        errno => io_error(errno.into()),
     })?;
     Ok(lock)
 }

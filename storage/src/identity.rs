@@ -1,5 +1,7 @@
 //! The small files that tie a node to its cluster: its [`Identity`], the [`Promise`] that it may make during bootstrap,
 //! and [`PeerDisks`], the latest known state of its peers' disks. Each file is replaced atomically.
+//!
+//! A *disk* is the data directory of one node.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -47,7 +49,7 @@ pub struct Promise {
 pub struct PeerDisks {
     /// Cluster of the disks.
     pub cluster_id: u128,
-    /// The disks, by node id.
+    /// One entry for each node.
     pub disks: Vec<PeerDisk>,
 }
 
@@ -92,7 +94,10 @@ pub enum IdentityError {
         path: PathBuf,
     },
     /// The members of a promise are invalid.
-    #[error("{}: invalid: members must be sorted by name, unique, at least one, and none with node id 0", path.display())]
+    #[error(
+        "{}: invalid: members must be sorted by name, unique, at least one, and none with node id 0",
+        path.display()
+    )]
     InvalidMembers {
         /// Path of the file.
         path: PathBuf,
@@ -247,6 +252,12 @@ mod tests {
         assert_eq!(Identity::read(&path).unwrap(), None);
         identity().write(&path).unwrap();
         assert_eq!(Identity::read(&path).unwrap(), Some(identity()));
+    }
+
+    #[test]
+    fn refuses_node_id_zero() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("identity");
         let nobody = Identity { node_id: 0, ..identity() };
         assert!(matches!(nobody.write(&path), Err(IdentityError::ZeroNodeId { .. })));
     }
@@ -262,6 +273,7 @@ mod tests {
             damaged[at] ^= 0x10;
             std::fs::write(&path, &damaged).unwrap();
             let error = Identity::read(&path).unwrap_err();
+            assert!(matches!(error, IdentityError::Unreadable { .. }), "byte {at}: {error}");
             assert!(error.to_string().contains("identity"), "{error}");
         }
     }
@@ -293,6 +305,12 @@ mod tests {
         assert_eq!(Promise::read(&path).unwrap(), Some(promise(5)));
         Promise::clear(&path).unwrap();
         promise(6).make(&path).unwrap();
+    }
+
+    #[test]
+    fn refuses_a_promise_with_unsorted_members() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("promise");
         let unsorted = Promise { cluster_id: 1, members: vec![("b".into(), 2), ("a".into(), 1)] };
         assert!(matches!(unsorted.make(&path), Err(IdentityError::InvalidMembers { .. })));
     }

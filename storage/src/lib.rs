@@ -36,4 +36,4 @@ pub use log::{
     RedbLog, Vote,
 };
 pub use rejected_dir::{RejoinHelp, move_aside};
-pub use snapshot::{Generation, SetAside, SnapshotError, SnapshotManifest, SnapshotStore, SnapshotWriter};
+pub use snapshot::{Generation, SetAsideGeneration, SnapshotError, SnapshotManifest, SnapshotStore, SnapshotWriter};

@@ -41,8 +41,8 @@ impl fmt::Display for RejoinHelp<'_> {
             write!(f, "run `mv {from} {to}` (or empty the volume that is mounted there), ")?;
         }
         f.write_str(
-            "and start it with its usual flags and --bootstrap=never. If it has no peers, restore a backup, or start it \
-             without that flag",
+            "and start it with its usual flags and --bootstrap=never. If it has no peers, restore a backup, or start \
+             it without that flag",
         )
     }
 }
@@ -101,10 +101,12 @@ mod tests {
             let dir = root.path().join(name);
             std::fs::create_dir(&dir).unwrap();
             run(&RejoinHelp(&dir).to_string());
-            assert!(!dir.exists() && root.path().join(format!("{name}.refused")).exists(), "{name}");
+            assert!(!dir.exists(), "{name}");
+            assert!(root.path().join(format!("{name}.refused")).exists(), "{name}");
             std::fs::create_dir(&dir).unwrap();
             run(&RejoinHelp(&dir).to_string());
-            assert!(!dir.exists() && root.path().join(format!("{name}.refused-2")).exists(), "{name}");
+            assert!(!dir.exists(), "{name}");
+            assert!(root.path().join(format!("{name}.refused-2")).exists(), "{name}");
         }
     }
 }

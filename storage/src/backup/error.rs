@@ -59,10 +59,10 @@ pub enum BackupError {
         /// Damage that was found.
         source: Damage,
     },
-    /// A record is too large.
+    /// A record, or a chunk after compression, is too large to be written.
     #[error("the record has {bytes} bytes, the limit is {limit}")]
     TooLarge {
-        /// Size of the record.
+        /// Size of the record or chunk.
         bytes: usize,
         /// Limit in bytes.
         limit: usize,

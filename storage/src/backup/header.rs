@@ -11,7 +11,7 @@ use crate::log::LogPos;
 
 /// Version of the format that this release writes.
 pub const FORMAT_VERSION: u16 = 1;
-const READABLE: RangeInclusive<u16> = 1..=FORMAT_VERSION;
+const READABLE_VERSIONS: RangeInclusive<u16> = 1..=FORMAT_VERSION;
 const MAGIC: Magic = *b"PFBK";
 const BODY_LIMIT_BYTES: usize = 1 << 20;
 
@@ -56,29 +56,30 @@ impl BackupHeader {
     /// Reads the header at the beginning of a file. Returns its bytes too, for the checksum of the file.
     pub(super) fn read(input: &mut impl Read, path: &Path) -> Result<(BackupHeader, Vec<u8>), BackupError> {
         let mut bytes = vec![0; HEADER_BYTES];
-        fill(input, &mut bytes, path, 0)?;
-        let unusable = |source| match source {
+        read_exact(input, &mut bytes, path, 0)?;
+        let to_backup_error = |source| match source {
             CodecError::WrongMagic { found, .. } => BackupError::NotABackup { path: path.to_owned(), found },
             CodecError::UnsupportedVersion { found, oldest, newest } => {
                 BackupError::LaterRelease { path: path.to_owned(), found, oldest, newest }
             }
             other => BackupError::damaged(path, 0, Damage::Header(other)),
         };
-        let envelope_bytes = codec::check_header(MAGIC, READABLE, &bytes).map_err(unusable)?;
+        let envelope_bytes = codec::check_header(MAGIC, READABLE_VERSIONS, &bytes).map_err(to_backup_error)?;
         let body_bytes = envelope_bytes - OVERHEAD_BYTES;
         if body_bytes > BODY_LIMIT_BYTES {
             return Err(BackupError::damaged(path, 0, Damage::HeaderTooLarge { bytes: body_bytes }));
         }
         bytes.resize(envelope_bytes, 0);
-        fill(input, &mut bytes[HEADER_BYTES..], path, HEADER_BYTES as u64)?;
-        let header = codec::decode_within(MAGIC, READABLE, &bytes, BODY_LIMIT_BYTES).map_err(unusable)?;
+        read_exact(input, &mut bytes[HEADER_BYTES..], path, HEADER_BYTES as u64)?;
+        let header =
+            codec::decode_within(MAGIC, READABLE_VERSIONS, &bytes, BODY_LIMIT_BYTES).map_err(to_backup_error)?;
         Ok((header, bytes))
     }
 }
 
-/// Fills the buffer, or returns [`BackupError::Truncated`]. `at` is the offset in the file. `read_exact`
-/// wouldn't say where the file ends.
-pub(super) fn fill(input: &mut impl Read, buffer: &mut [u8], path: &Path, at: u64) -> Result<(), BackupError> {
+/// Like [`Read::read_exact`], but a [`BackupError::Truncated`] says where the file ends. `at` is the current offset of
+/// `input` in the file.
+pub(super) fn read_exact(input: &mut impl Read, buffer: &mut [u8], path: &Path, at: u64) -> Result<(), BackupError> {
     let mut filled = 0;
     while filled < buffer.len() {
         match input.read(&mut buffer[filled..]) {

@@ -1,7 +1,7 @@
 //! Backup files: a header, compressed chunks of records, and an end with counts and checksum.
 //! `docs/back-up-and-restore.md` describes the format.
 //!
-//! Reader and writer hold one chunk in memory. The reader uses no length before it has checked its checksum, and
+//! Reader and writer hold one chunk in memory. The reader checks each length against a limit before it allocates, and
 //! refuses a file that is incomplete, changed, or of a later release. Records are sequences of bytes to this module.
 
 mod chunk;

@@ -10,7 +10,7 @@ use zstd::bulk::Decompressor;
 
 use crate::backup::chunk::{CHUNK_MAGIC, ChunkHead, END_BYTES, END_MAGIC, HEAD_BYTES, LENGTH_BYTES, chunk_checksum};
 use crate::backup::error::{BackupError, Damage};
-use crate::backup::header::fill;
+use crate::backup::header::read_exact;
 use crate::backup::{BackupEnd, BackupHeader};
 use crate::codec::{CHECKSUM_BYTES, MAGIC_BYTES, Magic, verify_checksum};
 
@@ -78,7 +78,7 @@ impl<R: Read> BackupReader<R> {
         &self.header
     }
 
-    /// Returns the end of the file after it was read.
+    /// Returns the counts and the checksum that end the file; `None` until the whole file is verified.
     pub fn end(&self) -> Option<BackupEnd> {
         self.end
     }
@@ -110,7 +110,7 @@ impl<R: Read> BackupReader<R> {
     fn read_chunk_or_end(&mut self) -> Result<(), BackupError> {
         let at = self.totals.file_bytes;
         let mut magic = [0; MAGIC_BYTES];
-        self.fill(&mut magic, at)?;
+        self.read_exact(&mut magic, at)?;
         match magic {
             CHUNK_MAGIC => self.read_chunk(at),
             END_MAGIC => self.read_end(at),
@@ -127,12 +127,12 @@ impl<R: Read> BackupReader<R> {
             return Err(self.damaged(at, Damage::ChunkOutOfOrder { chunk, expected: self.totals.chunks }));
         }
 
-        let mut stored = vec![0; head.stored_bytes as usize + CHECKSUM_BYTES];
-        self.fill(&mut stored, at + HEAD_BYTES as u64)?;
+        let mut after_head = vec![0; head.stored_bytes as usize + CHECKSUM_BYTES];
+        self.read_exact(&mut after_head, at + HEAD_BYTES as u64)?;
         self.file_hasher.update(&head_bytes);
-        self.file_hasher.update(&stored);
-        self.totals.file_bytes += (HEAD_BYTES + stored.len()) as u64;
-        let (compressed, mut checksum) = stored.split_at(head.stored_bytes as usize);
+        self.file_hasher.update(&after_head);
+        self.totals.file_bytes += (HEAD_BYTES + after_head.len()) as u64;
+        let (compressed, mut checksum) = after_head.split_at(head.stored_bytes as usize);
         verify_checksum(chunk_checksum(&head_bytes, compressed), checksum.get_u64_le())
             .map_err(|source| self.damaged(at, Damage::ChunkChecksum { chunk, source }))?;
 
@@ -152,9 +152,9 @@ impl<R: Read> BackupReader<R> {
             .decompressor
             .decompress(compressed, expected)
             .map_err(|source| Damage::Decompression { chunk, source })?;
-        // `next_record` compares bytes and records, but never sees a chunk that claims to have no records.
-        let must_be_empty = head.records == 0;
-        if raw.len() != expected || raw.is_empty() != must_be_empty {
+        // `next_record` skips a chunk that claims to have no records, so it wouldn't notice bytes in such a chunk.
+        let claims_no_records = head.records == 0;
+        if raw.len() != expected || raw.is_empty() != claims_no_records {
             return Err(Damage::ChunkLength { chunk, found: raw.len(), expected });
         }
         Ok(raw)
@@ -170,7 +170,7 @@ impl<R: Read> BackupReader<R> {
             let damage = Damage::WrongTotals { stored: Box::new(end), computed: Box::new(self.totals) };
             return Err(self.damaged(at, damage));
         }
-        if self.has_more()? {
+        if self.has_trailing_bytes()? {
             return Err(self.damaged(self.totals.file_bytes, Damage::BytesAfterEnd));
         }
         self.end = Some(end);
@@ -181,11 +181,12 @@ impl<R: Read> BackupReader<R> {
     fn read_after_magic<const N: usize>(&mut self, magic: Magic, at: u64) -> Result<[u8; N], BackupError> {
         let mut bytes = [0; N];
         bytes[..MAGIC_BYTES].copy_from_slice(&magic);
-        self.fill(&mut bytes[MAGIC_BYTES..], at + MAGIC_BYTES as u64)?;
+        self.read_exact(&mut bytes[MAGIC_BYTES..], at + MAGIC_BYTES as u64)?;
         Ok(bytes)
     }
 
-    fn has_more(&mut self) -> Result<bool, BackupError> {
+    /// Returns true if the input has another byte, which it consumes.
+    fn has_trailing_bytes(&mut self) -> Result<bool, BackupError> {
         match self.input.read_exact(&mut [0]) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
@@ -197,8 +198,8 @@ impl<R: Read> BackupReader<R> {
         BackupError::damaged(&self.path, at, damage)
     }
 
-    fn fill(&mut self, buffer: &mut [u8], at: u64) -> Result<(), BackupError> {
-        fill(&mut self.input, buffer, &self.path, at)
+    fn read_exact(&mut self, buffer: &mut [u8], at: u64) -> Result<(), BackupError> {
+        read_exact(&mut self.input, buffer, &self.path, at)
     }
 }
 

@@ -45,7 +45,7 @@ impl DataDir {
         File::create(&marker).and_then(|file| file.sync_all()).map_err(DataDirError::io(&marker))?;
         sync_dir(path).and_then(|()| sync_dir(parent(path))).map_err(DataDirError::io(path))?;
         let dir = DataDir { path: path.to_owned(), presence: Presence::default(), lock };
-        dir.remove_all_but_marker().map_err(DataDirError::io(path))?;
+        dir.remove_data().map_err(DataDirError::io(path))?;
         let snapshots = path.join(SNAPSHOTS_DIR_NAME);
         fs::create_dir(&snapshots).map_err(DataDirError::io(&snapshots))?;
         Ok(dir)
@@ -67,7 +67,7 @@ impl DataDir {
     /// # Errors
     /// A file can't be removed.
     pub fn abort_restore(self) -> Result<(), DataDirError> {
-        self.remove_all_but_marker().map_err(DataDirError::io(&self.path))?;
+        self.remove_data().map_err(DataDirError::io(&self.path))?;
         sync_dir(&self.path).map_err(DataDirError::io(&self.path))?;
         self.remove_marker()?;
         let lock = self.path.join(LOCK_FILE_NAME);
@@ -79,9 +79,9 @@ impl DataDir {
         remove_durably(&marker).map_err(DataDirError::io(&marker))
     }
 
-    /// Removes everything except the marker and the lock.
-    fn remove_all_but_marker(&self) -> io::Result<()> {
-        for path in entries(&self.path)? {
+    /// Removes everything except the marker, the lock and `lost+found`.
+    fn remove_data(&self) -> io::Result<()> {
+        for path in content_paths(&self.path)? {
             let name = path.file_name().unwrap_or_default();
             if name == MARKER_FILE_NAME {
                 continue;
@@ -93,7 +93,7 @@ impl DataDir {
 }
 
 /// Returns the sorted content of a directory without the lock and `lost+found`.
-fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
+fn content_paths(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
     found.retain(|path| path.file_name().is_none_or(|name| name != LOST_AND_FOUND && name != LOCK_FILE_NAME));
     found.sort();
@@ -106,8 +106,8 @@ fn check_restorable(dir: &Path) -> Result<(), DataDirError> {
     if marker.try_exists().map_err(DataDirError::io(&marker))? {
         return Ok(());
     }
-    let entries = entries(dir).map_err(DataDirError::io(dir))?;
-    let Some(first) = entries.first() else { return Ok(()) };
+    let paths = content_paths(dir).map_err(DataDirError::io(dir))?;
+    let Some(first) = paths.first() else { return Ok(()) };
     let found = first.file_name().unwrap_or_default().to_string_lossy().into_owned();
     Err(DataDirError::NotEmpty { path: dir.to_owned(), found })
 }

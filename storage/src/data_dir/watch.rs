@@ -41,7 +41,7 @@ impl DataDirWatch {
     }
 
     /// Returns the path of a file that was deleted or replaced, or can't be examined. Blocks on the file system.
-    pub fn find_missing(&self) -> Option<&PathBuf> {
+    pub fn find_missing_or_replaced(&self) -> Option<&Path> {
         for file in &self.fixed {
             if file.id.is_none() || file_id(&file.path) != file.id {
                 return Some(&file.path);
@@ -65,7 +65,7 @@ mod tests {
     fn used_directory() -> (tempfile::TempDir, DataDir) {
         let root = tempfile::tempdir().unwrap();
         let dir = DataDir::open(&root.path().join("data")).unwrap();
-        for name in FIXED_NAMES.iter().chain([&IDENTITY_FILE_NAME]).filter(|name| **name != SNAPSHOTS_DIR_NAME) {
+        for name in [LOCK_FILE_NAME, WITNESS_FILE_NAME, STORE_FILE_NAME, IDENTITY_FILE_NAME] {
             fs::write(dir.path.join(name), "").unwrap();
         }
         fs::create_dir_all(dir.snapshots_path()).unwrap();
@@ -77,12 +77,12 @@ mod tests {
         for name in FIXED_NAMES {
             let (_root, dir) = used_directory();
             let watch = DataDirWatch::new(&dir.path);
-            assert_eq!(watch.find_missing(), None);
+            assert_eq!(watch.find_missing_or_replaced(), None);
             let path = dir.path.join(name);
             fs::rename(&path, dir.path.join("old")).unwrap();
-            assert_eq!(watch.find_missing(), Some(&path));
+            assert_eq!(watch.find_missing_or_replaced(), Some(path.as_path()));
             fs::write(&path, "").unwrap();
-            assert_eq!(watch.find_missing(), Some(&path));
+            assert_eq!(watch.find_missing_or_replaced(), Some(path.as_path()));
         }
     }
 
@@ -92,8 +92,8 @@ mod tests {
         let watch = DataDirWatch::new(&dir.path);
         fs::write(dir.path.join("new"), "").unwrap();
         fs::rename(dir.path.join("new"), dir.identity_path()).unwrap();
-        assert_eq!(watch.find_missing(), None);
-        fs::remove_dir_all(&dir.path).unwrap();
-        assert!(watch.find_missing().is_some());
+        assert_eq!(watch.find_missing_or_replaced(), None);
+        fs::remove_file(dir.identity_path()).unwrap();
+        assert_eq!(watch.find_missing_or_replaced(), Some(dir.identity_path().as_path()));
     }
 }

@@ -1,4 +1,5 @@
-//! Records in memory: all pending ones and the latest durable ones.
+//! The log records that are held in memory: the latest durable records, and all *pending* records, which are appended
+//! but not yet durable.
 
 use std::collections::VecDeque;
 
@@ -66,9 +67,9 @@ impl RecordCache {
     }
 
     /// Returns the pending records in order. After a failed write, some of them may be on disk.
-    pub fn unconfirmed_records(&self) -> Vec<LogRecord> {
-        let unconfirmed = self.records.iter().filter(|cached| cached.op >= self.first_pending_op);
-        unconfirmed.map(|cached| cached.record.clone()).collect()
+    pub fn pending_records(&self) -> Vec<LogRecord> {
+        let pending = self.records.iter().filter(|cached| cached.op >= self.first_pending_op);
+        pending.map(|cached| cached.record.clone()).collect()
     }
 
     /// Notes that operations up to `op` are durable, and drops durable records above the size limit.
@@ -102,14 +103,16 @@ mod tests {
             cache.push(record(1, index), index);
         }
         cache.mark_durable(8);
-        assert_eq!((cache.first_index(), cache.bytes), (Some(9), 60));
-        assert_eq!(cache.unconfirmed_records(), (9..15).map(|index| record(1, index)).collect::<Vec<_>>());
+        assert_eq!(cache.first_index(), Some(9));
+        assert_eq!(cache.bytes, 60);
+        assert_eq!(cache.pending_records(), (9..15).map(|index| record(1, index)).collect::<Vec<_>>());
         cache.mark_durable(14);
-        assert_eq!((cache.first_index(), cache.bytes), (Some(12), 30));
+        assert_eq!(cache.first_index(), Some(12));
+        assert_eq!(cache.bytes, 30);
         assert_eq!(cache.pos(13), Some(LogPos { term: 1, index: 13 }));
         assert_eq!(cache.pos(11), None);
         assert_eq!(cache.pos(15), None);
-        assert!(cache.unconfirmed_records().is_empty());
+        assert!(cache.pending_records().is_empty());
     }
 
     #[test]
@@ -121,7 +124,8 @@ mod tests {
         cache.mark_durable(1);
         assert_eq!(cache.pos(5), Some(LogPos { term: 2, index: 5 }));
         cache.mark_durable(3);
-        assert_eq!((cache.pos(5), cache.bytes), (None, 0));
+        assert_eq!(cache.pos(5), None);
+        assert_eq!(cache.bytes, 0);
     }
 
     #[test]
@@ -132,8 +136,11 @@ mod tests {
         }
         cache.purge(3);
         cache.truncate_after(Some(6));
-        assert_eq!((cache.first_index(), cache.pos(7), cache.bytes), (Some(4), None, 30));
+        assert_eq!(cache.first_index(), Some(4));
+        assert_eq!(cache.pos(7), None);
+        assert_eq!(cache.bytes, 30);
         cache.truncate_after(None);
-        assert_eq!((cache.first_index(), cache.bytes), (None, 0));
+        assert_eq!(cache.first_index(), None);
+        assert_eq!(cache.bytes, 0);
     }
 }

@@ -1,4 +1,5 @@
-//! Commit witness: a copy of the last durable state row in a file of its own, `log.mark`.
+//! Commit witness: a copy of the last durable state row in a file of its own, `log.mark`. The *state row* is the
+//! summary of the log that each commit writes to the redb store. Its *sequence* numbers the commits.
 //!
 //! When redb's newest commit is damaged it opens the one before without an error. The witness makes that visible: it is
 //! written after each commit was synced, and at open a store with a lower sequence than its witness is refused. A power
@@ -81,7 +82,7 @@ impl CommitWitness {
         }
         let mut bytes = vec![0; WITNESS_FILE_BYTES];
         device.read_exact_at(&mut bytes, 0)?;
-        Ok(CommitWitness { device, current: newest_slot(&bytes)? })
+        Ok(CommitWitness { device, current: current_slot(&bytes)? })
     }
 
     /// Returns the current state row.
@@ -113,12 +114,12 @@ pub(crate) fn is_unused(bytes: &[u8]) -> bool {
     if bytes.len() < WITNESS_FILE_BYTES || bytes.iter().all(|byte| *byte == 0) {
         return true;
     }
-    newest_slot(bytes).is_ok_and(|slot| slot.row.is_initial())
+    current_slot(bytes).is_ok_and(|slot| slot.row.is_initial())
 }
 
 /// Returns the current slot of a file of at least [`WITNESS_FILE_BYTES`]. A damaged slot is ignored, as a crash can
 /// tear a write. A slot of a later version is an error, because it may be the current one.
-fn newest_slot(bytes: &[u8]) -> Result<Slot, LogDefect> {
+fn current_slot(bytes: &[u8]) -> Result<Slot, LogDefect> {
     let slot = |offset: usize| decode_slot(&bytes[offset..offset + SLOT_BYTES]);
     match (slot(SLOT_OFFSETS[0]), slot(SLOT_OFFSETS[1])) {
         (Err(later @ CodecError::UnsupportedVersion { .. }), _)
@@ -168,34 +169,35 @@ mod tests {
         StateRow { seq, ..StateRow::initial(9) }
     }
 
+    /// Returns a file whose slots have these counters, each with a row of the same sequence.
     fn file(first: u64, second: u64) -> Vec<u8> {
         let mut bytes = vec![0; WITNESS_FILE_BYTES];
         bytes[..SLOT_BYTES].copy_from_slice(&encode_slot(first, &row(first)));
-        bytes[4096..4096 + SLOT_BYTES].copy_from_slice(&encode_slot(second, &row(second)));
+        bytes[SLOT_OFFSETS[1]..][..SLOT_BYTES].copy_from_slice(&encode_slot(second, &row(second)));
         bytes
     }
 
     #[test]
     fn the_slot_with_the_higher_counter_is_current() {
-        assert_eq!(newest_slot(&file(4, 3)).unwrap(), Slot { counter: 4, row: row(4) });
-        assert_eq!(newest_slot(&file(4, 5)).unwrap(), Slot { counter: 5, row: row(5) });
+        assert_eq!(current_slot(&file(4, 3)).unwrap(), Slot { counter: 4, row: row(4) });
+        assert_eq!(current_slot(&file(4, 5)).unwrap(), Slot { counter: 5, row: row(5) });
     }
 
     #[test]
     fn a_damaged_slot_is_ignored_if_the_other_is_valid() {
         let mut bytes = file(4, 5);
-        bytes[4096 + 100] ^= 1;
-        assert_eq!(newest_slot(&bytes).unwrap(), Slot { counter: 4, row: row(4) });
-        bytes[3] ^= 1;
-        assert!(matches!(newest_slot(&bytes), Err(LogDefect::NoValidWitness { .. })));
+        bytes[SLOT_OFFSETS[1] + 100] ^= 1; // In the second slot's state row.
+        assert_eq!(current_slot(&bytes).unwrap(), Slot { counter: 4, row: row(4) });
+        bytes[3] ^= 1; // In the first slot's magic.
+        assert!(matches!(current_slot(&bytes), Err(LogDefect::NoValidWitness { .. })));
     }
 
     #[test]
     fn a_slot_of_a_later_version_is_refused_even_if_the_other_is_readable() {
         let mut bytes = file(4, 5);
-        bytes[4] = 2;
+        bytes[4] = 2; // The first slot's version.
         write_trailing_checksum(&mut bytes[..SLOT_BYTES]);
-        let defect = newest_slot(&bytes).unwrap_err();
+        let defect = current_slot(&bytes).unwrap_err();
         assert_eq!(defect.to_string(), "format version 2 is not readable by this release, which reads 1 to 1");
     }
 

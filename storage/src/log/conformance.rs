@@ -43,6 +43,7 @@ pub(super) fn pos(term: u64, index: u64) -> LogPos {
 pub(super) fn record(term: u64, index: u64) -> LogRecord {
     let mut body = format!("record {index} of term {term}");
     if index > 12 && index % 7 == 6 {
+        // The numbers are arbitrary, and only vary the size.
         body = body.repeat(300 + (index * 113 % 800) as usize);
     }
     LogRecord { pos: pos(term, index), body: Arc::from(body.into_bytes()) }
@@ -60,6 +61,7 @@ pub(super) fn append(store: &dyn LogStore, records: Vec<LogRecord>) -> Result<()
     receiver.recv().unwrap()
 }
 
+/// Reads all records of the log.
 pub(super) fn all(store: &dyn LogStore) -> Vec<LogRecord> {
     store.read(0..u64::MAX, usize::MAX).unwrap()
 }
@@ -82,7 +84,8 @@ fn keeps_records<F: Fixture>(disk: F) {
     assert_eq!(all(&store), expected);
     assert_eq!(store.read(1..4, usize::MAX).unwrap(), expected[1..4]);
     assert!(store.read(5..9, usize::MAX).unwrap().is_empty());
-    assert!(store.read(std::ops::Range { start: 4, end: 2 }, usize::MAX).unwrap().is_empty());
+    let reversed = std::ops::Range { start: 4, end: 2 };
+    assert!(store.read(reversed, usize::MAX).unwrap().is_empty());
     store.close().unwrap();
     let store = disk.open();
     assert_eq!(store.state(), LogState { last: Some(pos(2, 4)), ..LogState::default() });
@@ -114,17 +117,17 @@ fn reads_pending_records<F: Fixture>(disk: F) {
 fn limits_the_bytes_of_a_read<F: Fixture>(disk: F) {
     let store = disk.open();
     append(&store, records(1, 0..9)).unwrap();
-    let each = record(1, 0).body.len();
-    assert_eq!(store.read(0..9, 0).unwrap().len(), 1);
-    assert_eq!(store.read(2..9, each + 1).unwrap(), records(1, 2..4));
-    assert_eq!(store.read(2..9, each * 2).unwrap().len(), 2);
+    let record_bytes = record(1, 0).body.len();
+    assert_eq!(store.read(0..9, 0).unwrap(), records(1, 0..1));
+    assert_eq!(store.read(2..9, record_bytes + 1).unwrap(), records(1, 2..4));
+    assert_eq!(store.read(2..9, record_bytes * 2).unwrap(), records(1, 2..4));
     store.close().unwrap();
     let store = disk.open();
     append(&store, records(1, 9..12)).unwrap();
     // A range that is partly on disk and partly in memory.
-    assert_eq!(store.read(7..12, each * 3 + 1).unwrap(), records(1, 7..11));
+    assert_eq!(store.read(7..12, record_bytes * 3 + 1).unwrap(), records(1, 7..11));
     // A store may keep any records in memory, but must return all of the range or nothing.
-    for (range, max_bytes) in [(7..12, usize::MAX), (9..12, each + 1), (12..20, usize::MAX)] {
+    for (range, max_bytes) in [(7..12, usize::MAX), (9..12, record_bytes + 1), (12..20, usize::MAX)] {
         if let Some(found) = store.read_from_memory(range.clone(), max_bytes) {
             assert_eq!(found, store.read(range, max_bytes).unwrap());
         }
@@ -165,9 +168,10 @@ fn keeps_committed<F: Fixture>(disk: F) {
 fn refuses_gaps<F: Fixture>(disk: F) {
     let store = disk.open();
     append(&store, records(1, 5..7)).unwrap();
-    for wrong in [records(1, 8..9), records(1, 6..7), vec![record(1, 7), record(1, 9)]] {
-        assert!(matches!(append(&store, wrong), Err(LogError::NotContiguous { wanted: 7 | 8, .. })));
-    }
+    assert!(matches!(append(&store, records(1, 8..9)), Err(LogError::NotContiguous { wanted: 7, got: 8 })));
+    assert!(matches!(append(&store, records(1, 6..7)), Err(LogError::NotContiguous { wanted: 7, got: 6 })));
+    let with_gap = vec![record(1, 7), record(1, 9)];
+    assert!(matches!(append(&store, with_gap), Err(LogError::NotContiguous { wanted: 8, got: 9 })));
     assert!(matches!(store.purge(pos(1, 2)), Err(LogError::NotContiguous { wanted: 4, got: 2 })));
     assert_eq!(all(&store), records(1, 5..7));
     store.purge(pos(1, 4)).unwrap();

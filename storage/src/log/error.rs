@@ -1,4 +1,7 @@
 //! Errors of a log: at open, and of calls on an open log.
+//!
+//! A log has two files. The *store* is a redb database with the records and the *state row*, a summary of the log with
+//! the sequence number of the commit. The *commit witness* holds a copy of the last durable state row.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,10 +14,10 @@ use crate::rejected_dir::RejoinHelp;
 /// Error of a call on an open log.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LogError {
-    /// The store failed, now or earlier. It is unusable until it is opened again.
+    /// The log failed, now or earlier. It is unusable until it is opened again.
     #[error("the log store failed: {0}")]
     Failed(Arc<StorageFailure>),
-    /// The store is closed.
+    /// The log is closed.
     #[error("the log store is closed")]
     Closed,
     /// The records or the position don't continue the log.
@@ -137,8 +140,8 @@ pub enum LogDefect {
     BadRecord {
         /// Index of the record.
         index: u64,
-        /// Damage that was found.
-        reason: RecordFault,
+        /// Defect that was found.
+        reason: RecordDefect,
     },
     /// A read didn't find a record that the log should have.
     #[error("no record at index {index}")]
@@ -180,9 +183,9 @@ impl<E: Into<redb::Error>> From<E> for LogDefect {
     }
 }
 
-/// Damage of a stored record.
+/// Defect of a stored record.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RecordFault {
+pub enum RecordDefect {
     /// The record has a wrong length.
     #[error("torn: {found} bytes, expected {expected}")]
     Torn {
@@ -194,7 +197,7 @@ pub enum RecordFault {
     /// The checksum is wrong.
     #[error(transparent)]
     Checksum(#[from] ChecksumMismatch),
-    /// A part belongs to no record, or is not the next one of its record.
+    /// Large records are stored in parts, and a part belongs to no record or is out of order.
     #[error("unexpected part of a record")]
     StrayPart,
 }

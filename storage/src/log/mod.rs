@@ -3,7 +3,7 @@
 //! [`LogStore`] is the contract and [`RedbLog`] its implementation. A record is a sequence of bytes to this module. The
 //! rules of every implementation:
 //!
-//! - Nothing is reported durable before it is synced.
+//! - Nothing is reported durable before it is synced. Until then, a change is *pending*.
 //! - A failed write or sync is never retried; the store fails for good.
 //! - A log that is older than what was reported durable is refused at open.
 //!
@@ -171,7 +171,7 @@ pub trait LogStore: Send + Sync + 'static {
     /// much is purged.
     ///
     /// # Errors
-    /// As for [`LogStore::save_vote`].
+    /// There is a gap between `upto` and the first record, the write fails, or the store has failed or is closed.
     fn purge(&self, upto: LogPos) -> Result<(), LogError>;
 
     /// Returns the appended records that were never reported durable, in order, also after the store has failed. Some

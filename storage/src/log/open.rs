@@ -1,8 +1,13 @@
 //! Creation and opening of a log.
 //!
-//! The files are created in the order witness, store, identity (by the caller), each synced before the next. So the
-//! files that a crash during creation leaves differ from those of a log that lost a file. At open all records are
-//! verified, and a log that is not what was reported durable is refused. Nothing is repaired, except by redb itself.
+//! A log has two files. The *store* is the redb database. The *witness* holds a copy of the store's latest state row,
+//! and so reveals a store that has lost commits.
+//!
+//! The witness is created first, then the store, and then the caller writes the node's identity. Each is synced before
+//! the next, so an interrupted creation can be told apart from a lost file.
+//!
+//! Opening verifies every record. A log that is damaged or has lost data is *refused*, whereas an I/O error is a
+//! *failure*, after which opening may be tried again. Nothing is repaired, except by redb itself.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -37,9 +42,9 @@ pub(super) struct OpenedLog {
 /// Creates the files of an empty log in `dir`, durable on return.
 pub(super) fn create(dir: &Path, options: &LogOptions) -> Result<(), OpenError> {
     let row = StateRow::initial(options.store_uuid);
-    let create_device = |name: &str, kind| {
+    let create_device = |name: &str, log_file| {
         let path = dir.join(name);
-        Device::create(&path, kind, options).map(Arc::new).map_err(|error| match error.kind() {
+        Device::create(&path, log_file, options).map(Arc::new).map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => refused(dir, name, LogDefect::Exists),
             _ => failed(format!("creating {}", path.display()), &error),
         })
@@ -61,9 +66,9 @@ pub(super) fn create(dir: &Path, options: &LogOptions) -> Result<(), OpenError> 
 
 /// Opens and verifies the log in `dir`.
 pub(super) fn open(dir: &Path, options: &LogOptions) -> Result<OpenedLog, OpenError> {
-    let open_device = |name: &str, kind| {
+    let open_device = |name: &str, log_file| {
         let path = dir.join(name);
-        Device::open(&path, kind, options).map(Arc::new).map_err(|error| match error.kind() {
+        Device::open(&path, log_file, options).map(Arc::new).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => refused(dir, name, LogDefect::Missing),
             _ => failed(format!("opening {}", path.display()), &error),
         })
@@ -75,9 +80,9 @@ pub(super) fn open(dir: &Path, options: &LogOptions) -> Result<OpenedLog, OpenEr
         WitnessError::Defect(defect) => refused(dir, WITNESS_FILE_NAME, defect),
     })?;
     check_uuid(witness.row(), options).map_err(|defect| refused(dir, WITNESS_FILE_NAME, defect))?;
-    let found = store.len_bytes().map_err(|error| failed("reading the store's length", &error))?;
-    if found < MIN_STORE_BYTES {
-        return Err(refused(dir, STORE_FILE_NAME, LogDefect::StoreTooShort { found }));
+    let store_bytes = store.len_bytes().map_err(|error| failed("reading the store's length", &error))?;
+    if store_bytes < MIN_STORE_BYTES {
+        return Err(refused(dir, STORE_FILE_NAME, LogDefect::StoreTooShort { found: store_bytes }));
     }
     let (database, row) = run_redb(dir, &store, || {
         let database = open_database(&store, options)?;
@@ -90,7 +95,7 @@ pub(super) fn open(dir: &Path, options: &LogOptions) -> Result<OpenedLog, OpenEr
 }
 
 impl OpenedLog {
-    /// Commits the unchanged state under the next sequence, and syncs the witness, so that both agree from here on.
+    /// Commits the unchanged state again and syncs the witness, which a crash may have left behind the store.
     fn align_witness(&mut self, dir: &Path) -> Result<(), OpenError> {
         let row = self.row.next();
         run_redb(dir, &self.store, || {
@@ -116,7 +121,7 @@ fn open_database(store: &Arc<Device>, options: &LogOptions) -> Result<Database, 
 /// caused them. An I/O error is reported as a failure, because opening may succeed later.
 fn run_redb<T>(dir: &Path, store: &Device, work: impl FnOnce() -> Result<T, LogDefect>) -> Result<T, OpenError> {
     let outcome = catch_unwind(AssertUnwindSafe(work));
-    // A read beyond the end of the file has the kind `Corrupt`: it is damage, which no later attempt cures.
+    // A read beyond the end of the file has the kind `Corrupt`: the file is damaged, so a retry can't help.
     if let Some(failure) = store.first_failure()
         && failure.kind != FailureKind::Corrupt
     {
@@ -172,10 +177,10 @@ fn check_records(transaction: &ReadTransaction, row: &StateRow) -> Result<(), Lo
     let mut reader = RecordReader::new(transaction, 0, u64::MAX)?;
     let mut body = Vec::new();
     while let Some(pos) = reader.next(&mut body)? {
-        if let Some(before) = last
-            && before.index.checked_add(1) != Some(pos.index)
+        if let Some(previous) = last
+            && previous.index.checked_add(1) != Some(pos.index)
         {
-            return Err(LogDefect::Gap { after: before.index, found: pos.index });
+            return Err(LogDefect::Gap { after: previous.index, found: pos.index });
         }
         first.get_or_insert(pos.index);
         last = Some(pos);

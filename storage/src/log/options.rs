@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use crate::failure::StorageFailure;
 
-/// Called once when a store fails for good. The node then ends its process or, after a full disk, opens the store
-/// again.
+/// Called once when a log fails permanently. The node then exits or, if the disk was full, reopens the log.
 pub type FatalCallback = Arc<dyn Fn(&StorageFailure) + Send + Sync>;
 
 /// Called with the duration of each successful sync.
@@ -59,17 +58,17 @@ pub trait FaultHook: Send + Sync {
 pub struct LogOptions {
     /// Store uuid of the node's identity; files of another store are refused.
     pub store_uuid: u128,
-    /// Record bytes up to which appends are grouped into one commit. A larger append is not split.
+    /// Maximum size of the records that are grouped into one commit. A single append is never split.
     pub group_max_bytes: usize,
-    /// Number of records up to which appends are grouped into one commit.
+    /// Maximum number of records that are grouped into one commit.
     pub group_max_records: usize,
-    /// Number of pending record bytes above which `append` blocks.
+    /// `append` blocks while more than this many bytes of records are not yet durable.
     pub pending_max_bytes: usize,
     /// Bytes of the latest durable records that are kept in memory.
     pub record_cache_bytes: usize,
     /// Size of redb's page cache.
     pub page_cache_bytes: usize,
-    /// Called once when the store fails for good.
+    /// Called once when the log fails permanently.
     pub on_fatal: Option<FatalCallback>,
     /// Called after each successful sync.
     pub on_sync: Option<SyncObserver>,

@@ -18,9 +18,9 @@ use crate::log::{LogError, LogPos, LogRecord, LogState, OnDurable, Vote};
 pub(super) enum Change {
     Append(Vec<LogRecord>),
     Vote(Vote),
-    /// Removes the records after `keep` (`None`: all). The log then spans `first` to `last`.
+    /// Removes the records after `last_kept` (`None`: all). The log then spans `first` to `last`.
     Truncate {
-        keep: Option<u64>,
+        last_kept: Option<u64>,
         first: Option<u64>,
         last: Option<LogPos>,
     },
@@ -30,6 +30,7 @@ pub(super) enum Change {
         first: Option<u64>,
         last: Option<LogPos>,
     },
+    /// Closes the database and stops the writer.
     Close,
 }
 
@@ -45,7 +46,7 @@ impl Change {
 
 /// A change that waits for the writer.
 pub(super) struct QueuedChange {
-    /// Operation number, which rises by one with each change.
+    /// Operation number, which rises by one with each change. The cache uses it to tell which records are durable.
     pub op: u64,
     pub change: Change,
     pub done: OnDurable,
@@ -53,11 +54,11 @@ pub(super) struct QueuedChange {
 
 /// The writer's next task.
 pub(super) enum WriterTask {
-    /// Commit these changes, with this committed position in the state row.
+    /// Commit `batch` in one transaction, which also stores Raft's `committed` position.
     Commit { batch: Vec<QueuedChange>, committed: Option<LogPos> },
     /// Sync the commit witness, because that is due and nothing is queued.
     SyncWitness,
-    /// Stop, because the store has failed.
+    /// Stop, because the log has failed.
     Stop,
 }
 
@@ -71,9 +72,9 @@ pub(super) struct QueueState {
     next_op: u64,
     /// Size of the record bodies that are not durable yet.
     pub pending_bytes: usize,
-    /// Number of truncations and purges, by which a reader notices when records were removed during its read.
-    pub removals: u64,
-    /// Start of the commit or sync that the writer is busy with.
+    /// Number of truncations and purges so far. A reader that sees it change during a read must retry.
+    pub removal_count: u64,
+    /// Start of the commit or sync that the writer is busy with; `None` while it is idle.
     pub writing_since: Option<Instant>,
     pub write_times: WriteTimes,
     /// Set once [`Change::Close`] is queued. No change can follow it.
@@ -85,9 +86,9 @@ pub(super) struct QueueState {
 pub(super) struct WriteQueue {
     state: Mutex<QueueState>,
     /// Notified when there is work for the writer.
-    work: Condvar,
-    /// Notified when pending bytes were written.
-    written: Condvar,
+    writer_wakeup: Condvar,
+    /// Notified when `pending_bytes` falls, or the log fails.
+    capacity_freed: Condvar,
     on_fatal: Option<FatalCallback>,
 }
 
@@ -100,13 +101,13 @@ impl WriteQueue {
             queue: VecDeque::new(),
             next_op: 1,
             pending_bytes: 0,
-            removals: 0,
+            removal_count: 0,
             writing_since: None,
             write_times: WriteTimes::default(),
             closing: false,
             failure: None,
         };
-        WriteQueue { state: Mutex::new(state), work: Condvar::new(), written: Condvar::new(), on_fatal }
+        WriteQueue { state: Mutex::new(state), writer_wakeup: Condvar::new(), capacity_freed: Condvar::new(), on_fatal }
     }
 
     pub fn lock(&self) -> MutexGuard<'_, QueueState> {
@@ -121,12 +122,12 @@ impl WriteQueue {
             if state.pending_bytes <= limit_bytes {
                 return Ok(state);
             }
-            self.written.wait(&mut state);
+            self.capacity_freed.wait(&mut state);
         }
     }
 
     pub fn wake_writer(&self) {
-        self.work.notify_one();
+        self.writer_wakeup.notify_one();
     }
 
     /// Records the duration of the writer's previous task, and waits for its next one. `witness_sync_due` is when
@@ -146,14 +147,14 @@ impl WriteQueue {
                 return WriterTask::Commit { batch, committed: state.log.committed };
             }
             match witness_sync_due {
-                None => self.work.wait(&mut state),
+                None => self.writer_wakeup.wait(&mut state),
                 Some(due) => {
                     let now = Instant::now();
                     if now >= due {
                         state.writing_since = Some(now);
                         return WriterTask::SyncWitness;
                     }
-                    self.work.wait_for(&mut state, due - now);
+                    self.writer_wakeup.wait_for(&mut state, due - now);
                 }
             }
         }
@@ -168,24 +169,24 @@ impl WriteQueue {
             state.cache.mark_durable(last.op);
         }
         drop(state);
-        self.written.notify_all();
+        self.capacity_freed.notify_all();
     }
 
-    /// Marks the store as failed and returns its first failure, which is reported to `on_fatal` once and then to all
-    /// waiting callers.
+    /// Marks the log as failed, and returns its first failure. Only the first failure is reported: to `on_fatal`, and
+    /// then to the callbacks of all queued changes.
     pub fn fail(&self, failure: StorageFailure) -> Arc<StorageFailure> {
         self.fail_and_release(failure, || {})
     }
 
-    /// Does the same as [`WriteQueue::fail`], and calls `release` before the failure is reported. Callers that find the
-    /// database closed by `release` get the failure as the reason.
-    pub fn fail_and_release(&self, failure: StorageFailure, release: impl FnOnce()) -> Arc<StorageFailure> {
+    /// Like [`WriteQueue::fail`], but calls `release_database` between recording the failure and reporting it. A reader
+    /// that finds the database closed thus sees the failure, and `on_fatal` may reopen the files.
+    pub fn fail_and_release(&self, failure: StorageFailure, release_database: impl FnOnce()) -> Arc<StorageFailure> {
         let mut state = self.lock();
         let had_failed = state.failure.is_some();
         let failure = state.failure.get_or_insert_with(|| Arc::new(failure)).clone();
         state.writing_since = None;
         drop(state);
-        release();
+        release_database();
         if had_failed {
             return failure;
         }
@@ -197,14 +198,14 @@ impl WriteQueue {
         for queued in waiting {
             (queued.done)(Err(LogError::Failed(failure.clone())));
         }
-        self.work.notify_all();
-        self.written.notify_all();
+        self.writer_wakeup.notify_all();
+        self.capacity_freed.notify_all();
         failure
     }
 }
 
 impl QueueState {
-    /// Returns an error if the store has failed or is closed.
+    /// Returns an error if the log has failed or is closed.
     pub fn check_open(&self) -> Result<(), LogError> {
         match &self.failure {
             Some(failure) => Err(LogError::Failed(failure.clone())),

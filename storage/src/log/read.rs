@@ -16,15 +16,15 @@ pub(super) struct ReadPlan {
     pub stored: Range<u64>,
     /// Records from memory.
     pub in_memory: Vec<LogRecord>,
-    /// [`QueueState::removals`] at that moment. If it has changed after the read, the stored records may have
+    /// [`QueueState::removal_count`] at that moment. If it has changed after the read, the stored records may have
     /// been removed or replaced.
-    pub removals: u64,
+    pub removal_count: u64,
 }
 
 /// Plans a read of the records of `range` that exist. `max_bytes` limits only the records from memory; the caller
 /// applies it again to the combined result.
 pub(super) fn plan(state: &QueueState, range: &Range<u64>, max_bytes: usize) -> ReadPlan {
-    let nothing = ReadPlan { stored: 0..0, in_memory: Vec::new(), removals: state.removals };
+    let nothing = ReadPlan { stored: 0..0, in_memory: Vec::new(), removal_count: state.removal_count };
     let (Some(first), Some(last)) = (state.first, state.log.last) else { return nothing };
     let start = range.start.max(first);
     let end = range.end.min(last.index.saturating_add(1));
@@ -35,7 +35,7 @@ pub(super) fn plan(state: &QueueState, range: &Range<u64>, max_bytes: usize) -> 
     let memory_from = state.cache.first_index().unwrap_or(end).clamp(start, end);
     let cached = (memory_from..end).map_while(|index| state.cache.get(index).cloned());
     let in_memory = take_until_full(cached, max_bytes);
-    ReadPlan { stored: start..memory_from, in_memory, removals: state.removals }
+    ReadPlan { stored: start..memory_from, in_memory, removal_count: state.removal_count }
 }
 
 /// Takes records until their bodies reach `max_bytes`, at least one.

@@ -1,7 +1,7 @@
-//! [`RedbLog`], the log store on redb.
+//! [`RedbLog`], the implementation of [`LogStore`] on redb.
 //!
 //! A call changes the log in memory and queues the change for the writer thread. A read takes the records that are in
-//! memory from there and the rest from redb.
+//! memory from there and the rest from the *store*, the redb database.
 //!
 //! Lock order: the queue before the database.
 
@@ -34,15 +34,16 @@ pub struct RedbLog {
     database: Arc<RwLock<Option<Database>>>,
     store: Arc<Device>,
     pending_max_bytes: usize,
+    /// `None` after the thread was joined.
     writer: Mutex<Option<JoinHandle<()>>>,
 }
 
 /// Error of reading the log or of preparing a change.
 enum AccessError {
-    /// The call is wrong, or the store is closed; returned to the caller.
-    Call(LogError),
-    /// Reading the store failed, which makes the store fail.
-    Store(StorageFailure),
+    /// The arguments are invalid, or the database is closed. Only this call fails.
+    Rejected(LogError),
+    /// The store can't be read. The whole log must be marked as failed.
+    Unreadable(StorageFailure),
 }
 
 impl RedbLog {
@@ -86,18 +87,18 @@ impl RedbLog {
         })
     }
 
-    /// Calls `prepare` with the queue locked, queues its change, if any, and waits until the change is durable.
+    /// Calls `make_change` with the queue locked. If it returns a change, queues it and waits until it is durable.
     fn change_and_wait(
         &self,
-        prepare: impl FnOnce(&mut QueueState) -> Result<Option<Change>, AccessError>,
+        make_change: impl FnOnce(&mut QueueState) -> Result<Option<Change>, AccessError>,
     ) -> Result<(), LogError> {
         let mut state = self.queue.lock();
         state.check_open()?;
-        let receiver = match prepare(&mut state) {
+        let receiver = match make_change(&mut state) {
             Ok(None) => return Ok(()),
             Ok(Some(change)) => enqueue_with_receiver(&mut state, change),
-            Err(AccessError::Call(error)) => return Err(error),
-            Err(AccessError::Store(failure)) => {
+            Err(AccessError::Rejected(error)) => return Err(error),
+            Err(AccessError::Unreadable(failure)) => {
                 drop(state);
                 return Err(LogError::Failed(self.queue.fail(failure)));
             }
@@ -107,31 +108,32 @@ impl RedbLog {
         receiver.recv().unwrap_or_else(|_| Err(self.closed_error()))
     }
 
-    /// Returns the error for a database that is closed: the store's failure if it has failed.
+    /// Returns the error for a database that is closed: the log's failure if it has failed.
     fn closed_error(&self) -> LogError {
         self.queue.lock().failure().unwrap_or(LogError::Closed)
     }
 
-    /// Reads records from redb. A store failure is only returned; the caller decides whether it fails the log.
+    /// Reads records from the store. An error doesn't mark the log as failed, because a concurrent removal may have
+    /// caused it.
     fn read_store(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<LogRecord>, AccessError> {
         let guard = self.database.read();
         let Some(database) = guard.as_ref() else {
             // `closed_error` locks the queue.
             drop(guard);
-            return Err(AccessError::Call(self.closed_error()));
+            return Err(AccessError::Rejected(self.closed_error()));
         };
-        self.run_read(|| read::read_store(database, range, max_bytes))
+        self.catch_read_failure(|| read::read_store(database, range, max_bytes))
     }
 
-    /// Turns the errors and panics of a read into store failures. redb can panic over files that were damaged after
-    /// opening.
-    fn run_read<T>(&self, read: impl FnOnce() -> Result<T, LogDefect>) -> Result<T, AccessError> {
+    /// Turns the errors and panics of a read into [`AccessError::Unreadable`]. redb can panic if its file was damaged
+    /// after it was opened.
+    fn catch_read_failure<T>(&self, read: impl FnOnce() -> Result<T, LogDefect>) -> Result<T, AccessError> {
         let failure = match catch_unwind(AssertUnwindSafe(read)) {
             Ok(Ok(value)) => return Ok(value),
             Ok(Err(defect)) => self.read_failure(defect),
             Err(payload) => StorageFailure::panicked("a read", payload.as_ref()),
         };
-        Err(AccessError::Store(failure))
+        Err(AccessError::Unreadable(failure))
     }
 
     fn read_failure(&self, defect: LogDefect) -> StorageFailure {
@@ -151,9 +153,9 @@ impl RedbLog {
         }
         let database = self.database.read();
         let Some(database) = database.as_ref() else {
-            return Err(AccessError::Call(state.failure().unwrap_or(LogError::Closed)));
+            return Err(AccessError::Rejected(state.failure().unwrap_or(LogError::Closed)));
         };
-        self.run_read(|| {
+        self.catch_read_failure(|| {
             let records = read::read_store(database, index..index.saturating_add(1), usize::MAX)?;
             records.first().map(|record| record.pos).ok_or(LogDefect::MissingRecord { index })
         })
@@ -162,18 +164,18 @@ impl RedbLog {
     /// Truncates the log in memory, and returns the change for the writer; `None` if no record is removed.
     fn truncate_in_memory(&self, state: &mut QueueState, index: Option<u64>) -> Result<Option<Change>, AccessError> {
         let (Some(first), Some(last)) = (state.first, state.log.last) else { return Ok(None) };
-        let keep = index.filter(|index| *index >= first);
-        match keep {
-            Some(keep) if keep >= last.index => return Ok(None),
-            Some(keep) => state.log.last = Some(self.pos_of(state, keep)?),
+        let last_kept = index.filter(|index| *index >= first);
+        match last_kept {
+            Some(last_kept) if last_kept >= last.index => return Ok(None),
+            Some(last_kept) => state.log.last = Some(self.pos_of(state, last_kept)?),
             None => {
                 state.first = None;
                 state.log.last = state.log.purged;
             }
         }
-        state.cache.truncate_after(keep);
-        state.removals += 1;
-        Ok(Some(Change::Truncate { keep, first: state.first, last: state.log.last }))
+        state.cache.truncate_after(last_kept);
+        state.removal_count += 1;
+        Ok(Some(Change::Truncate { last_kept, first: state.first, last: state.log.last }))
     }
 
     /// Queues the close, and returns the receiver of its result; `None` if the log is closing already or has failed.
@@ -184,8 +186,8 @@ impl RedbLog {
         Some(enqueue_with_receiver(&mut state, Change::Close))
     }
 
-    fn removals(&self) -> u64 {
-        self.queue.lock().removals
+    fn removal_count(&self) -> u64 {
+        self.queue.lock().removal_count
     }
 
     /// Returns true within a callback. A callback can drop the log, and the writer must not wait for itself then.
@@ -239,13 +241,17 @@ impl LogStore for RedbLog {
             if plan.stored.is_empty() {
                 return Ok(plan.in_memory);
             }
-            match self.read_store(plan.stored, max_bytes) {
-                Err(AccessError::Call(error)) => return Err(error),
+            let outcome = match self.read_store(plan.stored, max_bytes) {
+                Ok(stored) => Ok(stored),
+                Err(AccessError::Unreadable(failure)) => Err(failure),
+                Err(AccessError::Rejected(error)) => return Err(error),
+            };
+            if self.removal_count() != plan.removal_count {
                 // A truncation or purge ran during the read, so neither the records nor a failure can be trusted.
-                _ if self.removals() != plan.removals => continue,
-                Err(AccessError::Store(failure)) => return Err(LogError::Failed(self.queue.fail(failure))),
-                Ok(stored) => return Ok(read::take_until_full(stored.into_iter().chain(plan.in_memory), max_bytes)),
+                continue;
             }
+            let stored = outcome.map_err(|failure| LogError::Failed(self.queue.fail(failure)))?;
+            return Ok(read::take_until_full(stored.into_iter().chain(plan.in_memory), max_bytes));
         }
     }
 
@@ -273,7 +279,7 @@ impl LogStore for RedbLog {
     }
 
     fn unconfirmed_records(&self) -> Vec<LogRecord> {
-        self.queue.lock().cache.unconfirmed_records()
+        self.queue.lock().cache.pending_records()
     }
 
     fn close(&self) -> Result<(), LogError> {
@@ -342,7 +348,7 @@ fn purge_in_memory(state: &mut QueueState, upto: LogPos) -> Result<Option<Change
         && first > upto.index.saturating_add(1)
     {
         // Otherwise the first record would not follow the purge position.
-        return Err(AccessError::Call(LogError::NotContiguous { wanted: first - 1, got: upto.index }));
+        return Err(AccessError::Rejected(LogError::NotContiguous { wanted: first - 1, got: upto.index }));
     }
     let keeps_records = state.first.is_some() && state.log.last.is_some_and(|last| last.index > upto.index);
     if keeps_records {
@@ -353,6 +359,6 @@ fn purge_in_memory(state: &mut QueueState, upto: LogPos) -> Result<Option<Change
     }
     state.log.purged = Some(upto);
     state.cache.purge(upto.index);
-    state.removals += 1;
+    state.removal_count += 1;
     Ok(Some(Change::Purge { upto, first: state.first, last: state.log.last }))
 }

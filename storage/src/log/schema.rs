@@ -19,7 +19,7 @@ use redb::{ReadTransaction, StorageError, Table, TableDefinition, TableError};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::codec::verify_checksum;
-use crate::log::error::{LogDefect, RecordFault};
+use crate::log::error::{LogDefect, RecordDefect};
 use crate::log::{LogPos, LogRecord};
 
 /// Name of the redb database in a data directory.
@@ -42,7 +42,7 @@ const RECORD_HEADER_BYTES: usize = 20;
 const PAGE_OVERHEAD_BYTES: usize = 32;
 /// Bytes that may stay unused after the last piece of any value.
 const SLACK_BYTES: usize = 2048;
-/// A large value may leave its size divided by this number unused.
+/// A large value may waste more than [`SLACK_BYTES`]: up to `1 / SLACK_DIVISOR` of its size.
 const SLACK_DIVISOR: usize = 16;
 
 /// Returns the lengths of the pieces in which a value is stored, six at most. All but the last fill their pages; the
@@ -51,14 +51,20 @@ const SLACK_DIVISOR: usize = 16;
 /// The first piece goes into [`RECORDS`], and the others into [`PARTS`].
 fn piece_lengths(value_bytes: usize) -> impl Iterator<Item = usize> {
     let slack_bytes = PAGE_OVERHEAD_BYTES + SLACK_BYTES.max(value_bytes / SLACK_DIVISOR);
-    let mut left = value_bytes;
+    let mut remaining_bytes = value_bytes;
     iter::from_fn(move || {
-        let allocated_bytes = (left + PAGE_OVERHEAD_BYTES).next_power_of_two();
-        let unused_bytes = allocated_bytes - left;
-        let piece = if unused_bytes <= slack_bytes { left } else { allocated_bytes / 2 - PAGE_OVERHEAD_BYTES };
-        left -= piece;
-        (piece > 0).then_some(piece)
+        let length = next_piece_length(remaining_bytes, slack_bytes);
+        remaining_bytes -= length;
+        (length > 0).then_some(length)
     })
+}
+
+/// Returns `remaining_bytes` if their allocation wastes at most `slack_bytes`, and otherwise the length that exactly
+/// fills the next smaller allocation.
+fn next_piece_length(remaining_bytes: usize, slack_bytes: usize) -> usize {
+    let allocated_bytes = (remaining_bytes + PAGE_OVERHEAD_BYTES).next_power_of_two();
+    let unused_bytes = allocated_bytes - remaining_bytes;
+    if unused_bytes <= slack_bytes { remaining_bytes } else { allocated_bytes / 2 - PAGE_OVERHEAD_BYTES }
 }
 
 /// The tables with records, open for writing.
@@ -76,33 +82,33 @@ impl<'t> RecordTables<'t> {
     }
 
     pub fn insert(&mut self, record: &LogRecord) -> Result<(), StorageError> {
-        // `append` refuses longer bodies, see `MAX_RECORD_BYTES`.
+        // The length fits, because `append` limits it to `MAX_RECORD_BYTES`.
         let body_bytes = record.body.len() as u32;
-        let mut pieces = piece_lengths(RECORD_HEADER_BYTES + record.body.len());
+        let mut lengths = piece_lengths(RECORD_HEADER_BYTES + record.body.len());
         // The first piece always contains the whole header.
-        let first_bytes = pieces.next().map_or(0, |piece| piece - RECORD_HEADER_BYTES);
-        let (first, mut rest) = record.body.split_at(first_bytes);
+        let body_start_bytes = lengths.next().map_or(0, |length| length - RECORD_HEADER_BYTES);
+        let (body_start, mut rest) = record.body.split_at(body_start_bytes);
         self.scratch.clear();
-        self.scratch.reserve(RECORD_HEADER_BYTES + first.len());
+        self.scratch.reserve(RECORD_HEADER_BYTES + body_start.len());
         self.scratch.extend_from_slice(&record.pos.term.to_le_bytes());
         self.scratch.extend_from_slice(&body_bytes.to_le_bytes());
         self.scratch.extend_from_slice(&checksum(record.pos, body_bytes, &record.body).to_le_bytes());
-        self.scratch.extend_from_slice(first);
+        self.scratch.extend_from_slice(body_start);
         self.records.insert(record.pos.index, self.scratch.as_slice())?;
-        for (number, bytes) in (1..).zip(pieces) {
-            let (part, after) = rest.split_at(bytes);
+        for (number, length) in (1..).zip(lengths) {
+            let (part, after) = rest.split_at(length);
             self.parts.insert((record.pos.index, number), part)?;
             rest = after;
         }
         Ok(())
     }
 
-    /// Removes the records after `keep`; `None` removes all.
-    pub fn truncate_after(&mut self, keep: Option<u64>) -> Result<(), StorageError> {
-        let from = match keep {
+    /// Removes the records after `last_kept`; `None` removes all.
+    pub fn truncate_after(&mut self, last_kept: Option<u64>) -> Result<(), StorageError> {
+        let from = match last_kept {
             None => 0,
             Some(u64::MAX) => return Ok(()),
-            Some(keep) => keep + 1,
+            Some(last_kept) => last_kept + 1,
         };
         self.records.retain_in(from.., |_, _| false)?;
         self.parts.retain_in((from, 0).., |_, _| false)
@@ -144,18 +150,18 @@ impl RecordReader {
         let Some(entry) = self.records.next() else {
             self.load_next_part()?;
             return match self.next_part.take() {
-                Some(part) => Err(LogDefect::BadRecord { index: part.index, reason: RecordFault::StrayPart }),
+                Some(part) => Err(LogDefect::BadRecord { index: part.index, reason: RecordDefect::StrayPart }),
                 None => Ok(None),
             };
         };
         let (key, value) = entry?;
         let index = key.value();
         let stored = value.value();
-        let Some((header, first)) = stored.split_first_chunk::<RECORD_HEADER_BYTES>() else {
-            let reason = RecordFault::Torn { found: stored.len(), expected: RECORD_HEADER_BYTES };
+        let Some((header, body_start)) = stored.split_first_chunk::<RECORD_HEADER_BYTES>() else {
+            let reason = RecordDefect::Torn { found: stored.len(), expected: RECORD_HEADER_BYTES };
             return Err(LogDefect::BadRecord { index, reason });
         };
-        body.extend_from_slice(first);
+        body.extend_from_slice(body_start);
         self.append_parts(index, body)?;
         let pos = verify_body(index, header, body).map_err(|reason| LogDefect::BadRecord { index, reason })?;
         Ok(Some(pos))
@@ -168,7 +174,7 @@ impl RecordReader {
             // Both tables are sorted by index, so a part with a lower index has no record.
             let Some(part) = self.next_part.take_if(|part| part.index <= index) else { break };
             if part.index != index || part.number != number || part.bytes.value().is_empty() {
-                return Err(LogDefect::BadRecord { index: part.index, reason: RecordFault::StrayPart });
+                return Err(LogDefect::BadRecord { index: part.index, reason: RecordDefect::StrayPart });
             }
             body.extend_from_slice(part.bytes.value());
         }
@@ -188,13 +194,13 @@ impl RecordReader {
 }
 
 /// Checks the body of a record against its header, and returns the position of the record.
-fn verify_body(index: u64, header: &[u8; RECORD_HEADER_BYTES], body: &[u8]) -> Result<LogPos, RecordFault> {
+fn verify_body(index: u64, header: &[u8; RECORD_HEADER_BYTES], body: &[u8]) -> Result<LogPos, RecordDefect> {
     let mut fields = header.as_slice();
     let pos = LogPos { term: fields.get_u64_le(), index };
     let body_bytes = fields.get_u32_le();
     let stored_checksum = fields.get_u64_le();
     if body.len() != body_bytes as usize {
-        return Err(RecordFault::Torn {
+        return Err(RecordDefect::Torn {
             found: RECORD_HEADER_BYTES + body.len(),
             expected: RECORD_HEADER_BYTES + body_bytes as usize,
         });

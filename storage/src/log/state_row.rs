@@ -36,8 +36,11 @@ pub(super) struct StateRow {
     /// Rises by one with every transaction.
     pub seq: u64,
     pub vote: Option<Vote>,
+    /// Position of the last record. Equals `purged` if there are no records.
     pub last: Option<LogPos>,
+    /// Position up to which records were removed from the start of the log.
     pub purged: Option<LogPos>,
+    /// Latest position that Raft is known to have committed.
     pub committed: Option<LogPos>,
     /// Index of the first record; `None` without records.
     pub first: Option<u64>,
@@ -49,7 +52,7 @@ impl StateRow {
         StateRow { store_uuid, seq: 0, vote: None, last: None, purged: None, committed: None, first: None }
     }
 
-    /// Returns true if nothing was committed since the log was created.
+    /// Returns true if this is the row with which the log was created.
     pub fn is_initial(&self) -> bool {
         self.seq == 0
     }
@@ -99,7 +102,7 @@ impl StateRow {
         if found != MAGIC {
             return Err(CodecError::WrongMagic { found, expected: MAGIC });
         }
-        // The version comes before length and checksum, because a later version may have another layout.
+        // The version is checked before length and checksum, because a later version may have another layout.
         let version = fields.try_get_u16_le().map_err(|_| torn())?;
         if version != VERSION {
             return Err(CodecError::UnsupportedVersion { found: version, oldest: VERSION, newest: VERSION });
@@ -117,7 +120,7 @@ impl StateRow {
         Ok(row)
     }
 
-    /// Decodes the fields after the version.
+    /// Decodes the fields after the version. The caller must have checked the length.
     fn from_fields(mut fields: &[u8]) -> StateRow {
         let flags = fields.get_u16_le();
         let store_uuid = fields.get_u128_le();
@@ -156,45 +159,39 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn pos() -> impl Strategy<Value = LogPos> {
+    fn any_pos() -> impl Strategy<Value = LogPos> {
         (any::<u64>(), any::<u64>()).prop_map(|(term, index)| LogPos { term, index })
     }
 
-    fn row() -> impl Strategy<Value = StateRow> {
-        let vote = (any::<u64>(), any::<Option<u64>>(), any::<bool>()).prop_map(|(term, voted_for, committed)| Vote {
-            term,
-            voted_for,
-            committed,
-        });
-        (
-            any::<u128>(),
-            any::<u64>(),
-            proptest::option::of(vote),
-            proptest::option::of(pos()),
-            proptest::option::of(pos()),
-            proptest::option::of(pos()),
-            any::<Option<u64>>(),
-        )
-            .prop_map(|(store_uuid, seq, vote, last, purged, committed, first)| StateRow {
-                store_uuid,
-                seq,
-                vote,
-                last,
-                purged,
-                committed,
-                first,
-            })
+    prop_compose! {
+        fn any_vote()(term in any::<u64>(), voted_for in any::<Option<u64>>(), committed in any::<bool>()) -> Vote {
+            Vote { term, voted_for, committed }
+        }
+    }
+
+    prop_compose! {
+        fn any_row()(
+            store_uuid in any::<u128>(),
+            seq in any::<u64>(),
+            vote in proptest::option::of(any_vote()),
+            last in proptest::option::of(any_pos()),
+            purged in proptest::option::of(any_pos()),
+            committed in proptest::option::of(any_pos()),
+            first in any::<Option<u64>>()
+        ) -> StateRow {
+            StateRow { store_uuid, seq, vote, last, purged, committed, first }
+        }
     }
 
     proptest! {
         #![proptest_config(prefixd_test_seeds::proptest_config(256))]
         #[test]
-        fn decodes_what_it_encoded(row in row()) {
+        fn decodes_what_it_encoded(row in any_row()) {
             prop_assert_eq!(StateRow::decode(&row.encode()).unwrap(), row);
         }
 
         #[test]
-        fn detects_every_flipped_bit(row in row(), at in 0..STATE_ROW_BYTES, bit in 0..8) {
+        fn detects_every_flipped_bit(row in any_row(), at in 0..STATE_ROW_BYTES, bit in 0..8) {
             let mut bytes = row.encode();
             bytes[at] ^= 1u8 << bit;
             prop_assert!(StateRow::decode(&bytes).is_err());

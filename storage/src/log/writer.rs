@@ -3,6 +3,9 @@
 //! For each batch of queued changes it commits one transaction (one fdatasync), writes the commit witness, and then
 //! calls the callbacks. Changes that arrive meanwhile are the next batch. It stops at the first error: a commit or sync
 //! is never retried.
+//!
+//! The *store* is the redb database, and the *witness* is a separate file with a copy of its latest state row. A
+//! *commit* is a transaction of the store, whereas `committed` is the position that Raft has committed.
 
 use parking_lot::RwLock;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -19,7 +22,7 @@ use crate::log::schema::{RecordTables, STATE, STATE_KEY};
 use crate::log::state_row::StateRow;
 use crate::log::{LogError, LogPos};
 
-/// Longest time before a written commit witness is synced, not counting a commit that is running then.
+/// Time from writing the witness to syncing it. A commit in progress may delay the sync further.
 const WITNESS_SYNC_DELAY: Duration = Duration::from_millis(50);
 
 /// State of the writer thread.
@@ -60,9 +63,9 @@ impl Writer {
                 }
                 WriterTask::SyncWitness => self.sync_witness()?,
                 WriterTask::Commit { batch, committed } => {
-                    let is_last = closes_log(&batch);
+                    let is_closing = closes_log(&batch);
                     self.write_and_report(batch, committed)?;
-                    if is_last {
+                    if is_closing {
                         return Ok(());
                     }
                     if self.witness_sync_due.is_some_and(|due| Instant::now() >= due) {
@@ -78,7 +81,7 @@ impl Writer {
         let result = catch_unwind(AssertUnwindSafe(|| self.make_durable(&batch, committed)))
             .unwrap_or_else(|payload| Err(StorageFailure::panicked("a commit", payload.as_ref())));
         if let Err(failure) = result {
-            // The log must have failed before the callbacks run. The second call, in `run`, has no further effect.
+            // Mark the log as failed before the callbacks run. `run` does so again, which has no effect.
             let first_failure = self.queue.fail_and_release(failure.clone(), || release_database(&self.database));
             for queued in batch {
                 (queued.done)(Err(LogError::Failed(first_failure.clone())));
@@ -99,7 +102,8 @@ impl Writer {
         }
         // If the newest commit is damaged, redb falls back to the one before. A synced witness shows that, so a vote
         // can't be lost unnoticed. Appends wait for the periodic sync; the other changes are rare.
-        if batch.iter().any(|queued| !matches!(queued.change, Change::Append(_))) {
+        let has_only_appends = batch.iter().all(|queued| matches!(queued.change, Change::Append(_)));
+        if !has_only_appends {
             self.sync_witness()?;
         }
         if closes_log(batch)
@@ -178,7 +182,7 @@ pub(super) fn write_batch(database: &Database, batch: &[QueuedChange], row: &Sta
         for queued in batch {
             match &queued.change {
                 Change::Append(new) => new.iter().try_for_each(|record| records.insert(record))?,
-                Change::Truncate { keep, .. } => records.truncate_after(*keep)?,
+                Change::Truncate { last_kept, .. } => records.truncate_after(*last_kept)?,
                 Change::Purge { upto, .. } => records.purge(upto.index)?,
                 Change::Vote(_) | Change::Close => {}
             }
@@ -189,7 +193,7 @@ pub(super) fn write_batch(database: &Database, batch: &[QueuedChange], row: &Sta
     Ok(())
 }
 
-/// Closes the database of a failed store. This must precede the report of the failure, because a node with a full disk
+/// Closes the database of a failed log. This must precede the report of the failure, because a node with a full disk
 /// reopens the files right away.
 fn release_database(database: &RwLock<Option<Database>>) {
     // A panic of redb must not keep the original failure from being reported.

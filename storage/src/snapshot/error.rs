@@ -74,7 +74,10 @@ pub enum SnapshotError {
 }
 
 impl SnapshotError {
-    /// Returns true if the content on disk is damaged or unreadable.
+    /// Returns true if the content on disk is damaged or unreadable, so that the snapshot should be set aside.
+    ///
+    /// sled has no single error for damage and may even panic, so all its failures count, except for a full disk. A
+    /// manifest of a later release counts too; `SnapshotStore::find_later_format` detects that case beforehand.
     pub fn is_damage(&self) -> bool {
         match self {
             SnapshotError::Io { source, .. } => {
@@ -157,13 +160,4 @@ pub struct StreamTotals {
     pub records: u64,
     pub bytes: u64,
     pub checksum: u128,
-}
-
-/// A damaged generation that was renamed, so that it is not used.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SetAside {
-    /// New path of its directory.
-    pub path: PathBuf,
-    /// Explanation for the operator.
-    pub reason: String,
 }

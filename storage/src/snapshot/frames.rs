@@ -129,6 +129,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    /// Returns the chunks for `records`, and the checksum of their stream.
     fn chunks_of(records: &[Vec<u8>]) -> (Vec<Vec<u8>>, u128) {
         let mut chunks = Vec::new();
         let mut writer = FrameWriter::default();
@@ -148,16 +149,17 @@ mod tests {
             let records: Vec<Vec<u8>> = lengths.iter().map(|length| vec![*length as u8; *length]).collect();
             let (chunks, checksum) = chunks_of(&records);
             let mut reader = FrameReader::default();
-            let mut back = Vec::new();
+            let mut read_back = Vec::new();
             for chunk in &chunks {
                 prop_assert!(chunk.len() <= CHUNK_BYTES);
                 reader.feed(chunk);
                 while let Some(record) = reader.next_record().unwrap() {
-                    back.push(record);
+                    read_back.push(record);
                 }
             }
-            prop_assert_eq!(back, records);
-            prop_assert_eq!((reader.unread_bytes(), reader.totals().checksum), (0, checksum));
+            prop_assert_eq!(read_back, records);
+            prop_assert_eq!(reader.unread_bytes(), 0);
+            prop_assert_eq!(reader.totals().checksum, checksum);
         }
     }
 
@@ -171,14 +173,14 @@ mod tests {
             let mut reader = FrameReader::default();
             reader.feed(&damaged);
             let mut count = 0;
-            let sound = loop {
+            let looks_intact = loop {
                 match reader.next_record() {
                     Ok(Some(_)) => count += 1,
                     Ok(None) => break count == 3 && reader.unread_bytes() == 0,
                     Err(_) => break false,
                 }
             };
-            assert!(!sound, "byte {at}");
+            assert!(!looks_intact, "byte {at}");
             assert_ne!(reader.totals().checksum, checksum);
         }
     }

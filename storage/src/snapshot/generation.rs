@@ -31,17 +31,17 @@ impl Generation {
         &self.stored.manifest
     }
 
-    /// Returns the size of its files.
+    /// Returns the size of the generation's database on disk.
     pub fn bytes(&self) -> u64 {
         self.stored.disk_bytes()
     }
 
-    /// Returns the bytes of its records with their frames, which is about what it takes to send them.
+    /// Returns the size of all records with their headers, which approximates the size of a transfer.
     pub fn record_bytes(&self) -> u64 {
         self.stored.stream_bytes
     }
 
-    /// Returns its directory.
+    /// Returns the directory of the generation.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -114,7 +114,7 @@ impl SnapshotRecords {
         self.chunks.close()
     }
 
-    fn advance(&mut self) -> Result<Option<Vec<u8>>, SnapshotError> {
+    fn read_record(&mut self) -> Result<Option<Vec<u8>>, SnapshotError> {
         loop {
             let damaged = |damage| SnapshotError::damaged(&self.generation.path, damage);
             if let Some(record) = self.frames.next_record().map_err(damaged)? {
@@ -122,12 +122,12 @@ impl SnapshotRecords {
             }
             match self.chunks.next_chunk()? {
                 Some(chunk) => self.frames.feed(&chunk),
-                None => return self.check_end().map(|()| None),
+                None => return self.check_totals().map(|()| None),
             }
         }
     }
 
-    fn check_end(&self) -> Result<(), SnapshotError> {
+    fn check_totals(&self) -> Result<(), SnapshotError> {
         let stored = &self.generation.stored;
         let found = self.frames.totals();
         let expected = StreamTotals {
@@ -150,7 +150,7 @@ impl Iterator for SnapshotRecords {
         if self.ended {
             return None;
         }
-        let next = self.advance().transpose();
+        let next = self.read_record().transpose();
         self.ended = !matches!(next, Some(Ok(_)));
         next
     }

@@ -25,9 +25,9 @@ mod small_disk_tests;
 #[cfg(test)]
 mod tests;
 
-pub use error::{SetAside, SnapshotError};
+pub use error::SnapshotError;
 pub use frames::MAX_RECORD_BYTES;
 pub use generation::{Generation, SnapshotRecords};
 pub use manifest::SnapshotManifest;
-pub use store::SnapshotStore;
+pub use store::{SetAsideGeneration, SnapshotStore};
 pub use writer::{SealedSnapshot, SnapshotWriter};

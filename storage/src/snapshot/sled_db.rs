@@ -1,15 +1,17 @@
 //! Access to a sled 0.34 database. The rest of the crate doesn't call sled.
 //!
-//! This module works around these properties of sled:
+//! The database holds *chunks*: values of at most [`CHUNK_BYTES`], whose keys are consecutive numbers from 0.
 //!
-//! - It panics over damaged files and some I/O errors: all calls catch panics.
-//! - Its cache holds all pages that are used once, whatever its limit: the database is closed and opened again after
-//!   some MiB, and iterators live no longer than a call.
-//! - It frees replaced memory only when its epochs advance: each read and write advances them.
-//! - It writes large values to blob files, which it never syncs: values are at most one chunk, and there must be no
-//!   such files.
-//! - It rewrites all values of a leaf when the leaf splits: keys are inserted ahead of their values.
-//! - Its threads may hold the file lock longer than the last handle: closing waits until the lock is free.
+//! This module works around several properties of sled:
+//!
+//! - sled panics on damaged files and on some I/O errors, so every call catches panics.
+//! - Its cache retains pages that were used once, even beyond its capacity. The database is therefore reopened every
+//!   few MiB, and no iterator outlives a call.
+//! - It frees memory by epoch-based reclamation, so each read and write advances the epoch.
+//! - It writes large values to blob files, which it never syncs. Chunks are small enough to avoid them.
+//! - It rewrites all values of a tree leaf when the leaf splits. Keys are therefore inserted with empty values, which
+//!   are filled in after the split.
+//! - Its threads may hold the file lock after the last handle is dropped, so closing waits until the lock is free.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -34,7 +36,7 @@ const MIN_REOPEN_AT_BYTES: u64 = 4 << 20;
 /// A large database is reopened at most this often while it is read, because the time to open it grows with its size.
 const MAX_REOPENINGS_PER_SCAN: u64 = 64;
 /// A written chunk is in memory twice: in the cache, and in a buffer until it is on disk.
-const COPIES_WRITTEN: u64 = 2;
+const COPIES_PER_WRITTEN_CHUNK: u64 = 2;
 /// Number of chunks in one read.
 const CHUNKS_PER_READ: usize = 64;
 /// Number of keys that are inserted before the first of them gets its value. A leaf splits at its 17th key.
@@ -57,7 +59,7 @@ pub(super) struct SledDb {
 
 struct OpenSled {
     db: sled::Db,
-    /// Bytes that were read or written since it was opened.
+    /// Estimated size of sled's cache, based on the bytes read and written since the database was opened.
     cached_bytes: u64,
     /// Value of `cached_bytes` at which the database is reopened.
     reopen_at_bytes: u64,
@@ -74,7 +76,7 @@ impl SledDb {
         assert!(chunk.len() <= CHUNK_BYTES, "a chunk of {} bytes would become a blob file", chunk.len());
         let mut slot = self.opened.lock();
         let opened = self.reopen_if_cache_is_full(&mut slot)?;
-        opened.cached_bytes += chunk.len() as u64 * COPIES_WRITTEN;
+        opened.cached_bytes += chunk.len() as u64 * COPIES_PER_WRITTEN_CHUNK;
         run_sled(&self.path, "write", || {
             opened.db.insert(number.to_be_bytes(), chunk)?;
             free_garbage();
@@ -84,15 +86,15 @@ impl SledDb {
 
     /// Returns a reader of all chunks by number.
     pub fn chunks(self: &Arc<Self>) -> ChunkReader {
-        ChunkReader { db: self.clone(), ahead: VecDeque::new(), next: 0 }
+        ChunkReader { db: self.clone(), buffered: VecDeque::new(), next_number: 0 }
     }
 
-    /// Appends the next chunks, beginning with number `next`, to `out`.
-    fn read_ahead(&self, next: u64, out: &mut VecDeque<KeyValue>) -> Result<(), SnapshotError> {
+    /// Appends up to [`CHUNKS_PER_READ`] chunks, beginning with number `first`, to `out`.
+    fn read_chunks(&self, first: u64, out: &mut VecDeque<KeyValue>) -> Result<(), SnapshotError> {
         let mut slot = self.opened.lock();
         let opened = self.reopen_if_cache_is_full(&mut slot)?;
         // The first read has no lower bound, so that it also finds keys that don't belong in the database.
-        let after = next.checked_sub(1).map_or(Bound::Unbounded, |last| Bound::Excluded(last.to_be_bytes()));
+        let after = first.checked_sub(1).map_or(Bound::Unbounded, |last| Bound::Excluded(last.to_be_bytes()));
         run_sled(&self.path, "read", || {
             for pair in opened.db.range((after, Bound::Unbounded)).take(CHUNKS_PER_READ) {
                 let (key, value) = pair?;
@@ -106,7 +108,7 @@ impl SledDb {
 
     /// Flushes and closes the database. Nothing writes to its files after that, and later calls fail.
     pub fn close(&self) -> Result<(), SnapshotError> {
-        let opened = self.opened.lock().take().ok_or_else(|| self.closed())?;
+        let opened = self.opened.lock().take().ok_or_else(|| self.closed_error())?;
         opened.close(&self.path)?;
         check_no_blobs(&self.path)
     }
@@ -117,10 +119,10 @@ impl SledDb {
             full.close(&self.path)?;
             *slot = Some(OpenSled::open(&self.path)?);
         }
-        slot.as_mut().ok_or_else(|| self.closed())
+        slot.as_mut().ok_or_else(|| self.closed_error())
     }
 
-    fn closed(&self) -> SnapshotError {
+    fn closed_error(&self) -> SnapshotError {
         SnapshotError::DatabaseClosed { path: self.path.clone() }
     }
 }
@@ -128,6 +130,7 @@ impl SledDb {
 impl Drop for SledDb {
     fn drop(&mut self) {
         let opened = self.opened.lock().take();
+        // A caller that needs to learn of a failure calls `close` instead.
         let _ = catch_unwind(AssertUnwindSafe(|| drop(opened)));
     }
 }
@@ -217,23 +220,23 @@ type KeyValue = (sled::IVec, sled::IVec);
 /// Reads the chunks of a database in order, and checks that none is missing.
 pub(super) struct ChunkReader {
     db: Arc<SledDb>,
-    /// Chunks that were read ahead.
-    ahead: VecDeque<KeyValue>,
+    /// Chunks that were read but not yet returned.
+    buffered: VecDeque<KeyValue>,
     /// Number of the next chunk to return.
-    next: u64,
+    next_number: u64,
 }
 
 impl ChunkReader {
     /// Returns the next chunk; `None` at the end.
     pub fn next_chunk(&mut self) -> Result<Option<sled::IVec>, SnapshotError> {
-        if self.ahead.is_empty() {
-            self.db.read_ahead(self.next, &mut self.ahead)?;
+        if self.buffered.is_empty() {
+            self.db.read_chunks(self.next_number, &mut self.buffered)?;
         }
-        let Some((key, value)) = self.ahead.pop_front() else { return Ok(None) };
-        if *key != self.next.to_be_bytes() || value.len() > CHUNK_BYTES {
-            return Err(SnapshotError::damaged(&self.db.path, Damage::MissingChunk { number: self.next }));
+        let Some((key, value)) = self.buffered.pop_front() else { return Ok(None) };
+        if *key != self.next_number.to_be_bytes() || value.len() > CHUNK_BYTES {
+            return Err(SnapshotError::damaged(&self.db.path, Damage::MissingChunk { number: self.next_number }));
         }
-        self.next += 1;
+        self.next_number += 1;
         Ok(Some(value))
     }
 
@@ -243,8 +246,8 @@ impl ChunkReader {
     }
 }
 
-/// Lets sled free write buffers and nodes that it no longer needs. A busy thread of sled can delay that until a later
-/// call.
+/// Lets sled free write buffers and tree nodes that it no longer needs. A busy thread of sled can delay that until a
+/// later call.
 fn free_garbage() {
     for _ in 0..EPOCHS_UNTIL_FREED {
         sled::pin().flush();

@@ -1,5 +1,7 @@
 //! Snapshot generations of a node: finds them at start, keeps the latest two, and sets damaged ones aside.
 //!
+//! A *generation* is one complete snapshot in a directory of its own. To *set it aside* is to rename it to `bad-N`.
+//!
 //! | name | content |
 //! |---|---|
 //! | `gen-N` | a generation |
@@ -14,15 +16,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::atomic_file::sync_dir;
 use crate::codec::CodecError;
-use crate::snapshot::error::{SetAside, SnapshotError};
+use crate::snapshot::error::SnapshotError;
 use crate::snapshot::generation::Generation;
 use crate::snapshot::manifest::StoredManifest;
 
 const KEPT_GENERATIONS: usize = 2;
-const KEPT_BAD: usize = 2;
+const KEPT_DAMAGED: usize = 2;
 const GENERATION_PREFIX: &str = "gen-";
 const TEMPORARY_PREFIX: &str = "tmp-";
-const BAD_PREFIX: &str = "bad-";
+const DAMAGED_PREFIX: &str = "bad-";
 
 /// Snapshots of a node. Clones share them.
 #[derive(Clone)]
@@ -33,7 +35,7 @@ pub struct SnapshotStore {
 pub(super) struct StoreInner {
     dir: PathBuf,
     generations: Mutex<Generations>,
-    next_temporary: AtomicU64,
+    next_temporary_number: AtomicU64,
     writers: Mutex<Writers>,
 }
 
@@ -57,19 +59,28 @@ struct NumberedGeneration {
     generation: Arc<Generation>,
 }
 
+/// A damaged generation that was renamed, so that it is not used.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SetAsideGeneration {
+    /// New path of its directory.
+    pub path: PathBuf,
+    /// Explanation for the operator.
+    pub reason: String,
+}
+
 impl SnapshotStore {
     /// Opens the store in `dir`, which is created if it doesn't exist. Deletes unfinished generations, and sets damaged
-    /// ones aside until the latest one is undamaged or none is left.
+    /// ones aside until the latest one is intact or none is left.
     ///
     /// # Errors
     /// The directory can't be created, read or cleaned up.
-    pub fn open(dir: &Path) -> Result<(SnapshotStore, Vec<SetAside>), SnapshotError> {
+    pub fn open(dir: &Path) -> Result<(SnapshotStore, Vec<SetAsideGeneration>), SnapshotError> {
         fs::create_dir_all(dir).map_err(SnapshotError::io(dir))?;
-        for (number, path) in list_numbered(dir, TEMPORARY_PREFIX)? {
+        for NumberedDir { number, path } in list_numbered(dir, TEMPORARY_PREFIX)? {
             tracing::info!(number, "deleting an unfinished snapshot");
             fs::remove_dir_all(&path).map_err(SnapshotError::io(&path))?;
         }
-        let (mut generations, mut set_aside) = Generations::read(dir)?;
+        let (mut generations, mut set_aside) = Generations::recover(dir)?;
         set_aside.extend(generations.set_aside_until_intact(dir)?);
         generations.prune();
         sync_dir(dir).map_err(SnapshotError::io(dir))?;
@@ -85,7 +96,7 @@ impl SnapshotStore {
         let inner = StoreInner {
             dir: dir.to_owned(),
             generations: Mutex::new(generations),
-            next_temporary: AtomicU64::new(1),
+            next_temporary_number: AtomicU64::new(1),
             writers: Mutex::default(),
         };
         SnapshotStore { inner: Arc::new(inner) }
@@ -95,7 +106,7 @@ impl SnapshotStore {
     /// Other errors are left for `open` to handle.
     pub fn find_later_format(dir: &Path) -> Option<SnapshotError> {
         let generations = list_numbered(dir, GENERATION_PREFIX).ok()?;
-        let mut errors = generations.into_iter().filter_map(|(_, path)| StoredManifest::read(&path).err());
+        let mut errors = generations.into_iter().filter_map(|entry| StoredManifest::read(&entry.path).err());
         errors.find(|error| {
             matches!(error, SnapshotError::Manifest { source: CodecError::UnsupportedVersion { .. }, .. })
         })
@@ -119,17 +130,21 @@ impl SnapshotStore {
         self.inner.generations.lock().ranked.iter().map(|kept| kept.generation.clone()).collect()
     }
 
-    /// Sets a damaged generation aside, and then older ones until the latest one is undamaged or none is left.
+    /// Sets a damaged generation aside, and then older ones until the latest one is intact or none is left.
     ///
     /// # Errors
     /// A generation can't be renamed or read.
-    pub fn set_aside(&self, generation: &Arc<Generation>, reason: &str) -> Result<Vec<SetAside>, SnapshotError> {
+    pub fn set_aside(
+        &self,
+        generation: &Arc<Generation>,
+        reason: &str,
+    ) -> Result<Vec<SetAsideGeneration>, SnapshotError> {
         let mut generations = self.inner.generations.lock();
         let Some(at) = generations.ranked.iter().position(|known| Arc::ptr_eq(&known.generation, generation)) else {
             return Ok(Vec::new());
         };
-        let bad = generations.ranked.remove(at);
-        let mut set_aside = vec![rename_to_bad(&self.inner.dir, bad.number, generation.path(), reason.to_owned())?];
+        let damaged = generations.ranked.remove(at);
+        let mut set_aside = vec![set_dir_aside(&self.inner.dir, damaged.number, generation.path(), reason.to_owned())?];
         set_aside.extend(generations.set_aside_until_intact(&self.inner.dir)?);
         Ok(set_aside)
     }
@@ -142,12 +157,12 @@ impl StoreInner {
         if writers.are_refused {
             return Err(SnapshotError::StoreClosed { path: self.dir.clone() });
         }
-        let writer = Arc::clone(&writers.token);
+        let writer_token = Arc::clone(&writers.token);
         drop(writers);
-        let number = self.next_temporary.fetch_add(1, Ordering::Relaxed);
+        let number = self.next_temporary_number.fetch_add(1, Ordering::Relaxed);
         let path = self.dir.join(numbered_name(TEMPORARY_PREFIX, number));
         fs::create_dir(&path).map_err(SnapshotError::io(&path))?;
-        Ok(TemporaryDir { path, _writer: writer })
+        Ok(TemporaryDir { path, _writer_token: writer_token })
     }
 
     /// Gives a complete and synced directory its final name, and adds it to the generations.
@@ -178,19 +193,19 @@ impl Generations {
     }
 
     /// Reads the manifests in `dir`, and sets the generations with a damaged manifest aside.
-    fn read(dir: &Path) -> Result<(Generations, Vec<SetAside>), SnapshotError> {
+    fn recover(dir: &Path) -> Result<(Generations, Vec<SetAsideGeneration>), SnapshotError> {
         let mut generations = Generations::empty();
         let mut set_aside = Vec::new();
         // A damaged generation keeps its number, which therefore must not be used again.
-        if let Some((number, _)) = list_numbered(dir, BAD_PREFIX)?.last() {
-            generations.next_number = number + 1;
+        if let Some(latest) = list_numbered(dir, DAMAGED_PREFIX)?.last() {
+            generations.next_number = latest.number + 1;
         }
-        for (number, path) in list_numbered(dir, GENERATION_PREFIX)? {
+        for NumberedDir { number, path } in list_numbered(dir, GENERATION_PREFIX)? {
             generations.next_number = generations.next_number.max(number + 1);
             match StoredManifest::read(&path) {
                 Ok(stored) => generations.insert(number, Arc::new(Generation::new(path, stored))),
                 Err(error) if error.is_damage() => {
-                    set_aside.push(rename_to_bad(dir, number, &path, error.to_string())?);
+                    set_aside.push(set_dir_aside(dir, number, &path, error.to_string())?);
                 }
                 Err(error) => return Err(error),
             }
@@ -206,7 +221,7 @@ impl Generations {
     }
 
     /// Verifies the files of the latest generation; sets it aside and goes on with the next one if it is damaged.
-    fn set_aside_until_intact(&mut self, dir: &Path) -> Result<Vec<SetAside>, SnapshotError> {
+    fn set_aside_until_intact(&mut self, dir: &Path) -> Result<Vec<SetAsideGeneration>, SnapshotError> {
         let mut set_aside = Vec::new();
         while let Some(latest) = self.ranked.first()
             && let Err(error) = latest.generation.clean_and_verify_files()
@@ -214,8 +229,8 @@ impl Generations {
             if !error.is_damage() {
                 return Err(error);
             }
-            let bad = self.ranked.remove(0);
-            set_aside.push(rename_to_bad(dir, bad.number, bad.generation.path(), error.to_string())?);
+            let damaged = self.ranked.remove(0);
+            set_aside.push(set_dir_aside(dir, damaged.number, damaged.generation.path(), error.to_string())?);
         }
         Ok(set_aside)
     }
@@ -232,7 +247,7 @@ impl Generations {
 pub(super) struct TemporaryDir {
     pub path: PathBuf,
     /// See [`Writers::token`].
-    _writer: Arc<()>,
+    _writer_token: Arc<()>,
 }
 
 impl Drop for TemporaryDir {
@@ -247,15 +262,15 @@ impl Drop for TemporaryDir {
 }
 
 /// Renames a damaged generation, and deletes the oldest damaged ones if there are too many.
-fn rename_to_bad(dir: &Path, number: u64, path: &Path, reason: String) -> Result<SetAside, SnapshotError> {
-    let bad_path = dir.join(numbered_name(BAD_PREFIX, number));
-    fs::rename(path, &bad_path).map_err(SnapshotError::io(path))?;
-    let bad = list_numbered(dir, BAD_PREFIX)?;
-    for (_, oldest) in &bad[..bad.len().saturating_sub(KEPT_BAD)] {
-        fs::remove_dir_all(oldest).map_err(SnapshotError::io(oldest))?;
+fn set_dir_aside(dir: &Path, number: u64, path: &Path, reason: String) -> Result<SetAsideGeneration, SnapshotError> {
+    let new_path = dir.join(numbered_name(DAMAGED_PREFIX, number));
+    fs::rename(path, &new_path).map_err(SnapshotError::io(path))?;
+    let damaged = list_numbered(dir, DAMAGED_PREFIX)?;
+    for old in &damaged[..damaged.len().saturating_sub(KEPT_DAMAGED)] {
+        fs::remove_dir_all(&old.path).map_err(SnapshotError::io(&old.path))?;
     }
     sync_dir(dir).map_err(SnapshotError::io(dir))?;
-    Ok(SetAside { path: bad_path, reason })
+    Ok(SetAsideGeneration { path: new_path, reason })
 }
 
 /// Pads the number to the width of any `u64`, so that names sort like their numbers.
@@ -263,15 +278,21 @@ fn numbered_name(prefix: &str, number: u64) -> String {
     format!("{prefix}{number:020}")
 }
 
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct NumberedDir {
+    number: u64,
+    path: PathBuf,
+}
+
 /// Returns the entries of `dir` whose name is `prefix` and a number, sorted by that number.
-fn list_numbered(dir: &Path, prefix: &str) -> Result<Vec<(u64, PathBuf)>, SnapshotError> {
+fn list_numbered(dir: &Path, prefix: &str) -> Result<Vec<NumberedDir>, SnapshotError> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).map_err(SnapshotError::io(dir))? {
         let entry = entry.map_err(SnapshotError::io(dir))?;
         let name = entry.file_name();
         let number = name.to_str().and_then(|name| name.strip_prefix(prefix)).and_then(|rest| rest.parse().ok());
         if let Some(number) = number {
-            found.push((number, entry.path()));
+            found.push(NumberedDir { number, path: entry.path() });
         }
     }
     found.sort();

@@ -31,7 +31,7 @@ pub(super) fn read(generation: &Arc<Generation>) -> Result<Vec<Vec<u8>>, Snapsho
     generation.records()?.collect()
 }
 
-fn open(dir: &Path) -> (SnapshotStore, Vec<SetAside>) {
+fn open(dir: &Path) -> (SnapshotStore, Vec<SetAsideGeneration>) {
     SnapshotStore::open(dir).unwrap()
 }
 

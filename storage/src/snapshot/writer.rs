@@ -28,7 +28,7 @@ impl SnapshotStore {
     /// Begins a new snapshot.
     ///
     /// # Errors
-    /// The database can't be created.
+    /// The store is closed, or the database can't be created.
     pub fn begin(&self) -> Result<SnapshotWriter, SnapshotError> {
         let store = self.inner.clone();
         let dir = store.create_temporary_dir()?;
@@ -36,8 +36,10 @@ impl SnapshotStore {
         Ok(SnapshotWriter { dir, chunks, frames: FrameWriter::default(), store })
     }
 
-    /// Makes sled allocate its 20 MiB of process-wide counters, by creating and deleting an empty snapshot. A node
-    /// calls this at its start: the counters remain zero, so they take no physical memory if they get untouched pages.
+    /// Makes sled allocate its 20 MiB of process-wide counters, by creating and deleting an empty snapshot.
+    ///
+    /// Call this at startup, while the allocator still hands out untouched pages. The counters remain zero, so on such
+    /// pages they take no physical memory.
     ///
     /// # Errors
     /// The database can't be created or deleted.
@@ -66,7 +68,7 @@ impl SnapshotWriter {
     /// Closes the database, reads all records back, and writes the manifest.
     ///
     /// # Errors
-    /// A file can't be written, or the records don't read back as they were written.
+    /// `manifest` has the wrong number of records, a file can't be written, or the records don't read back intact.
     pub fn seal(mut self, manifest: SnapshotManifest) -> Result<SealedSnapshot, SnapshotError> {
         if manifest.records != self.frames.records {
             return Err(SnapshotError::WrongCount { manifest: manifest.records, written: self.frames.records });
@@ -80,14 +82,14 @@ impl SnapshotWriter {
         read_back(&self.dir.path, &stored)?;
         stored.files = reopen_until_unchanged(&sled_dir)?;
         stored.write(&self.dir.path)?;
-        let sealed = Arc::new(Generation::new(self.dir.path.clone(), stored));
-        Ok(SealedSnapshot { sealed, dir: self.dir, store: self.store })
+        let generation = Arc::new(Generation::new(self.dir.path.clone(), stored));
+        Ok(SealedSnapshot { generation, dir: self.dir, store: self.store })
     }
 }
 
 /// A complete snapshot that is not one of the generations yet. It is deleted when dropped.
 pub struct SealedSnapshot {
-    sealed: Arc<Generation>,
+    generation: Arc<Generation>,
     dir: TemporaryDir,
     store: Arc<StoreInner>,
 }
@@ -98,7 +100,7 @@ impl SealedSnapshot {
     /// # Errors
     /// The database can't be opened.
     pub fn records(&self) -> Result<SnapshotRecords, SnapshotError> {
-        self.sealed.records()
+        self.generation.records()
     }
 
     /// Syncs the snapshot, makes it one of the generations, and deletes those that are no longer kept.
@@ -107,7 +109,7 @@ impl SealedSnapshot {
     /// A file can't be synced, renamed or removed.
     pub fn publish(self) -> Result<Arc<Generation>, SnapshotError> {
         sync_tree(&self.dir.path)?;
-        self.store.publish(self.dir, self.sealed.stored().clone())
+        self.store.publish(self.dir, self.generation.stored().clone())
     }
 }
 

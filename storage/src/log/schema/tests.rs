@@ -29,7 +29,7 @@ fn filled(records: &[LogRecord]) -> Database {
     database
 }
 
-fn all(database: &Database) -> Result<Vec<LogRecord>, (u64, RecordFault)> {
+fn all(database: &Database) -> Result<Vec<LogRecord>, (u64, RecordDefect)> {
     let mut reader = RecordReader::new(&database.begin_read().unwrap(), 0, u64::MAX).unwrap();
     let (mut records, mut body) = (Vec::new(), Vec::new());
     loop {
@@ -127,18 +127,18 @@ fn detects_missing_moved_and_additional_parts() {
     };
     assert_eq!(part_keys(&filled(&records)), [(8, 1), (9, 1)]);
     let missing = damage(&|tables| drop(tables.parts.remove((8, 1)).unwrap()));
-    assert_eq!(missing, (8, RecordFault::Torn { found: 8160, expected: 10_020 }));
+    assert_eq!(missing, (8, RecordDefect::Torn { found: 8160, expected: 10_020 }));
     let renumbered = damage(&|tables| {
         let part = tables.parts.remove((8, 1)).unwrap().unwrap().value().to_vec();
         tables.parts.insert((8, 2), part.as_slice()).unwrap();
     });
-    assert_eq!(renumbered, (8, RecordFault::StrayPart));
+    assert_eq!(renumbered, (8, RecordDefect::StrayPart));
     let exchanged = damage(&|tables| {
         let part = tables.parts.remove((8, 1)).unwrap().unwrap().value().to_vec();
         let part = tables.parts.insert((9, 1), part.as_slice()).unwrap().unwrap().value().to_vec();
         tables.parts.insert((8, 1), part.as_slice()).unwrap();
     });
-    assert!(matches!(exchanged, (8, RecordFault::Checksum { .. })));
+    assert!(matches!(exchanged, (8, RecordDefect::Checksum { .. })));
     for bytes in [&b""[..], b"more"] {
         assert_eq!(damage(&|tables| drop(tables.parts.insert((9, 2), bytes).unwrap())).0, 9);
         for (index, number) in [(10, 1), (11, 1), (7, 1), (8, 0)] {
@@ -147,7 +147,7 @@ fn detects_missing_moved_and_additional_parts() {
         }
     }
     let orphaned = damage(&|tables| drop(tables.records.remove(9).unwrap()));
-    assert_eq!(orphaned, (9, RecordFault::StrayPart));
+    assert_eq!(orphaned, (9, RecordDefect::StrayPart));
 }
 
 #[test]

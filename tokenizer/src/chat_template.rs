@@ -46,8 +46,8 @@ impl ChatTemplate {
             supports: TemplateSupport { string_content: true, list_content: true, developer_role },
         };
         template.supports = TemplateSupport {
-            string_content: template.can_render(&json!(PROBE_TEXT)),
-            list_content: template.can_render(&json!([{ "type": "text", "text": PROBE_TEXT }])),
+            string_content: template.renders_probe(&json!(PROBE_TEXT)),
+            list_content: template.renders_probe(&json!([{ "type": "text", "text": PROBE_TEXT }])),
             developer_role,
         };
         Ok(template)
@@ -55,7 +55,7 @@ impl ChatTemplate {
 
     /// Returns true if the template outputs the [`PROBE_TEXT`] in `content`, rather than failing or printing a raw
     /// list.
-    fn can_render(&self, content: &serde_json::Value) -> bool {
+    fn renders_probe(&self, content: &serde_json::Value) -> bool {
         let messages = json!([{ "role": "user", "content": content }]);
         let chat = Chat::of_messages(&messages);
         let is_list = |rendered: &str| ["'type'", "\"type\""].iter().any(|key| rendered.contains(key));
@@ -78,10 +78,10 @@ impl ChatTemplate {
         last_text.push_str(END_MARK);
         let text = self.render_messages(chat, &messages)?;
         let end = text.rfind(END_MARK.trim_end()).ok_or(RenderError::LastMessageOmitted)?;
-        let (text, rest) = text.split_at(end);
+        let (prompt, rest) = text.split_at(end);
         // A template that trims the space of the mark would also have trimmed the message.
-        let text = if rest.starts_with(END_MARK) { text } else { jinja::trim_end(text) };
-        Ok(text.to_owned())
+        let prompt = if rest.starts_with(END_MARK) { prompt } else { jinja::trim_end(prompt) };
+        Ok(prompt.to_owned())
     }
 
     fn render_messages(&self, chat: &Chat<'_>, messages: &[Message<'_>]) -> Result<String, RenderError> {
@@ -89,13 +89,13 @@ impl ChatTemplate {
         let defaults = [("documents", Value::from(()))];
         let arguments = chat.template_arguments.into_iter().flatten();
         let arguments = arguments.map(|(name, value)| (name.as_str(), Value::from(Serde(value))));
-        let variables = [
+        let chat_fields = [
             ("messages", Value::from(Serde(messages))),
             ("tools", Value::from(Serde(chat.tools.map(messages::prepare_tools)))),
             ("add_generation_prompt", Value::from(chat.add_generation_prompt)),
         ];
         // Later pairs override earlier ones.
-        let variables = Value::from_pairs(defaults.into_iter().chain(arguments).chain(variables));
+        let variables = Value::from_pairs(defaults.into_iter().chain(arguments).chain(chat_fields));
         // A buffer that grows would copy a long chat several times.
         let expected_bytes = messages.iter().map(|message| message.text_bytes() + MARKUP_BYTES).sum();
         let mut text = Vec::with_capacity(expected_bytes);

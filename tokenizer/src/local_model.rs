@@ -4,7 +4,7 @@
 use crate::chat_template::ChatTemplate;
 use crate::error::FileError;
 use crate::jinja::Clock;
-use crate::model_files::{DEFAULT, ModelFiles, TOOL_USE};
+use crate::model_files::{DEFAULT_TEMPLATE, ModelFiles, TOOL_USE_TEMPLATE};
 use crate::{Chat, LoadError, RenderError};
 use std::error::Error;
 use std::fmt;
@@ -40,18 +40,9 @@ impl LocalModel {
         let has_independent_pieces =
             tokenizer.get_added_vocabulary().get_added_tokens_decoder().all(|(_, token)| !token.single_word);
         let files = ModelFiles::read(folder)?;
-        let template = |name: &'static str| {
-            let Some(source) = files.templates.get(name) else { return Ok(None) };
-            ChatTemplate::new(source, &files.special_tokens, clock)
-                .map(Some)
-                .map_err(|source| LoadError::new(folder, FileError::Template { name, source }))
-        };
-        Ok(Self {
-            tokenizer,
-            has_independent_pieces,
-            template: template(DEFAULT)?,
-            template_with_tools: template(TOOL_USE)?,
-        })
+        let template = compile_template(folder, &files, DEFAULT_TEMPLATE, clock)?;
+        let template_with_tools = compile_template(folder, &files, TOOL_USE_TEMPLATE, clock)?;
+        Ok(Self { tokenizer, has_independent_pieces, template, template_with_tools })
     }
 
     /// Returns the token ids of a chat.
@@ -116,7 +107,7 @@ impl LocalModel {
         pieces
     }
 
-    /// Returns the bytes of the first added token that begins at `offset` or later. The range is never empty.
+    /// Returns the byte range of the first added token that begins at `offset` or later. The range is never empty.
     fn next_added_token(&self, text: &str, offset: usize) -> Option<Range<usize>> {
         let is_normalized = false;
         let skip_special_tokens = false;
@@ -124,6 +115,19 @@ impl LocalModel {
         let ((start, end), _id) = added.extract_next(text, offset, is_normalized, skip_special_tokens)?;
         Some(start..end)
     }
+}
+
+/// Compiles the template with this name; `None` if the model has no such template.
+fn compile_template(
+    folder: &Path,
+    files: &ModelFiles,
+    name: &'static str,
+    clock: Clock,
+) -> Result<Option<ChatTemplate>, LoadError> {
+    let Some(source) = files.templates.get(name) else { return Ok(None) };
+    ChatTemplate::new(source, &files.special_tokens, clock)
+        .map(Some)
+        .map_err(|error| LoadError::new(folder, FileError::Template { name, source: error }))
 }
 
 fn read_tokenizer(path: &Path) -> Result<Tokenizer, Box<dyn Error + Send + Sync>> {

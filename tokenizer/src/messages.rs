@@ -59,6 +59,9 @@ pub(super) fn prepare(messages: &Value, supports: TemplateSupport) -> Result<Vec
     });
     let mut messages = messages.collect::<Result<Vec<_>, _>>()?;
     if !supports.developer_role && messages.iter().any(|message| message.role == "developer") {
+        for message in messages.iter_mut().filter(|message| message.role == "developer") {
+            message.role = "system";
+        }
         messages = join_system_messages(messages);
     }
     Ok(messages)
@@ -66,8 +69,8 @@ pub(super) fn prepare(messages: &Value, supports: TemplateSupport) -> Result<Vec
 
 impl<'a> Message<'a> {
     fn new(message: &'a Value, supports: TemplateSupport) -> Result<Self, MessageError> {
-        let text = |key: &str| message.get(key).and_then(Value::as_str);
-        let role = text("role").ok_or(MessageError::InvalidRole)?;
+        let string_field = |key: &str| message.get(key).and_then(Value::as_str);
+        let role = string_field("role").ok_or(MessageError::InvalidRole)?;
         let content = message.get("content").unwrap_or(&Value::Null);
         // Content keeps its form if the template supports it, but the result of a tool is always a string.
         let prefers_list = content.is_array() || !supports.string_content;
@@ -77,13 +80,13 @@ impl<'a> Message<'a> {
         } else {
             Content::Text(join_lines(texts))
         };
-        let reasoning = ["reasoning_content", "thinking", "reasoning"].into_iter().find_map(text);
+        let reasoning = ["reasoning_content", "thinking", "reasoning"].into_iter().find_map(string_field);
         Ok(Self {
             role,
             content,
             tool_calls: tool_calls(message),
-            tool_call_id: text("tool_call_id"),
-            name: text("name"),
+            tool_call_id: string_field("tool_call_id"),
+            name: string_field("name"),
             reasoning,
             reasoning_content: reasoning,
             thinking: reasoning,
@@ -115,7 +118,7 @@ impl Default for Content<'_> {
 }
 
 impl Content<'_> {
-    fn text(&self) -> String {
+    fn joined_text(&self) -> String {
         match self {
             Self::Text(text) => text.to_string(),
             Self::Parts(parts) => parts.iter().map(|part| &*part.text).collect::<Vec<_>>().join("\n"),
@@ -129,7 +132,7 @@ impl<'a> Part<'a> {
     }
 }
 
-/// Texts of a content, which is a text or a list of parts.
+/// Returns the texts in the `content` of a message, which is null, a string or a list of parts.
 fn content_texts(content: &Value) -> Result<Vec<&str>, MessageError> {
     match content {
         Value::Null => Ok(Vec::new()),
@@ -159,18 +162,23 @@ fn join_lines(texts: Vec<&str>) -> Cow<'_, str> {
     }
 }
 
-/// Returns the tool calls of a message, with their JSON-encoded arguments parsed. Invalid arguments become `{}`.
+/// Returns the tool calls of a message, with their JSON-encoded arguments parsed; `None` if there are no calls.
 fn tool_calls(message: &Value) -> Option<Vec<Value>> {
     let mut calls = message.get("tool_calls")?.as_array()?.clone();
     for function in calls.iter_mut().filter_map(|call| call.get_mut("function")?.as_object_mut()) {
-        let arguments = match function.get_mut("arguments").map(Value::take) {
-            Some(Value::String(text)) => serde_json::from_str(&text).unwrap_or_default(),
-            arguments => arguments.unwrap_or_default(),
-        };
-        let arguments = if arguments.is_object() { arguments } else { json!({}) };
-        function.insert("arguments".into(), arguments);
+        let arguments = function.get_mut("arguments").map(Value::take).unwrap_or_default();
+        function.insert("arguments".into(), parse_arguments(arguments));
     }
     if calls.is_empty() { None } else { Some(calls) }
+}
+
+/// Converts the arguments of a tool call to an object. Anything but an object or its JSON text becomes `{}`.
+fn parse_arguments(arguments: Value) -> Value {
+    let parsed: Value = match arguments {
+        Value::String(text) => serde_json::from_str(&text).unwrap_or_default(),
+        other => other,
+    };
+    if parsed.is_object() { parsed } else { json!({}) }
 }
 
 /// Converts tools to the form that vLLM passes to templates: with all API fields, in the API's order.
@@ -197,16 +205,14 @@ fn select_fields(object: &Value, always: &[&str], optional: &[&str]) -> Value {
     keys.map(|key| (key.to_owned(), fields.get(key).cloned().unwrap_or_default())).collect()
 }
 
-/// Gives messages of the role `developer` the role `system`, and joins all system messages into one at the beginning.
-fn join_system_messages(mut messages: Vec<Message<'_>>) -> Vec<Message<'_>> {
-    for message in messages.iter_mut().filter(|message| message.role == "developer") {
-        message.role = "system";
-    }
+/// Joins all system messages into one at the beginning.
+fn join_system_messages(messages: Vec<Message<'_>>) -> Vec<Message<'_>> {
     if messages.iter().skip(1).all(|message| message.role != "system") {
         return messages;
     }
     let (system, others): (Vec<_>, Vec<_>) = messages.into_iter().partition(|message| message.role == "system");
-    let texts: Vec<_> = system.iter().map(|message| message.content.text()).filter(|text| !text.is_empty()).collect();
+    let texts: Vec<_> =
+        system.iter().map(|message| message.content.joined_text()).filter(|text| !text.is_empty()).collect();
     let joined = Message { role: "system", content: Content::Text(texts.join("\n\n").into()), ..Message::default() };
     std::iter::once(joined).chain(others).collect()
 }

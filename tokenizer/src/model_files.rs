@@ -7,9 +7,9 @@ use std::path::Path;
 use std::{fs, io};
 
 /// Name of the template for requests with tools. Without it, the default template renders them.
-pub(super) const TOOL_USE: &str = "tool_use";
+pub(super) const TOOL_USE_TEMPLATE: &str = "tool_use";
 /// Name of the template for all other requests.
-pub(super) const DEFAULT: &str = "default";
+pub(super) const DEFAULT_TEMPLATE: &str = "default";
 
 /// Chat templates and special tokens of a model.
 #[derive(Debug, Default)]
@@ -24,8 +24,8 @@ impl ModelFiles {
     /// Reads the files of a folder. Each may be missing.
     pub(super) fn read(folder: &Path) -> Result<Self, LoadError> {
         let mut files = Self::default();
-        files.add_template_file(DEFAULT, &folder.join("chat_template.jinja"))?;
-        files.add_template_file(TOOL_USE, &folder.join("additional_chat_templates/tool_use.jinja"))?;
+        files.add_template_file(DEFAULT_TEMPLATE, &folder.join("chat_template.jinja"))?;
+        files.add_template_file(TOOL_USE_TEMPLATE, &folder.join("additional_chat_templates/tool_use.jinja"))?;
         if let Some(config) = read_json(&folder.join("tokenizer_config.json"))? {
             files.add_templates(&config);
             files.add_special_tokens(&config);
@@ -47,7 +47,7 @@ impl ModelFiles {
     /// Adds the `chat_template` of a configuration, which is either one source or a list of named sources.
     fn add_templates(&mut self, config: &Value) {
         match &config["chat_template"] {
-            Value::String(source) => self.add_template(DEFAULT, source),
+            Value::String(source) => self.add_template(DEFAULT_TEMPLATE, source),
             Value::Array(templates) => {
                 for template in templates {
                     if let Some(name) = template["name"].as_str()

@@ -22,7 +22,7 @@ static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(|| {
     environment.set_fuel(Some(MAX_STEPS));
     // A namespace can contain itself, and printing or comparing it would never end.
     environment.remove_global("namespace");
-    // These allocate as much memory as an argument says, before any step is counted.
+    // These filters and the method `format` allocate as much as an argument demands, before any step is counted.
     for filter in ["format", "batch", "slice"] {
         environment.remove_filter(filter);
     }
@@ -38,7 +38,7 @@ static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(|| {
 pub struct RenderedPrompt {
     /// The complete prompt.
     pub text: String,
-    /// Length of the part before the first place that depends on a variable, in bytes.
+    /// Length of the prefix that was written before any variable was read. It is the same for all variables.
     pub stable_bytes: usize,
 }
 
@@ -72,10 +72,14 @@ pub fn render_prompt(
     variables: HashMap<String, String>,
     max_bytes: usize,
 ) -> Result<RenderedPrompt, RenderError> {
-    on_large_stack(|| render(template, variables, max_bytes))
+    on_large_stack(|| render_on_this_thread(template, variables, max_bytes))
 }
 
-fn render(template: &str, variables: HashMap<String, String>, max_bytes: usize) -> Result<RenderedPrompt, RenderError> {
+fn render_on_this_thread(
+    template: &str,
+    variables: HashMap<String, String>,
+    max_bytes: usize,
+) -> Result<RenderedPrompt, RenderError> {
     let was_variable_read = Arc::new(AtomicBool::new(false));
     let variables = Value::from_object(Variables { values: variables, was_variable_read: was_variable_read.clone() });
     let mut writer = PromptWriter { text: Vec::new(), stable_bytes: 0, was_variable_read, max_bytes };
@@ -157,7 +161,8 @@ mod tests {
         ];
         for (template, text, stable) in rows {
             let prompt = render(template, &[("name", "Ann")]).unwrap();
-            assert_eq!((prompt.text.as_str(), &prompt.text[..prompt.stable_bytes]), (text, stable), "{template}");
+            assert_eq!(prompt.text, text, "{template}");
+            assert_eq!(&prompt.text[..prompt.stable_bytes], stable, "{template}");
         }
     }
 
@@ -191,12 +196,17 @@ mod tests {
             ("{% for i in range(100000) %}{% for j in range(100000) %}{% endfor %}{% endfor %}", "fuel"),
             ("{{ 'x' * 101 }}", "100 bytes"),
             ("{{ ", "unexpected end"),
-            ("{% include 'other' %}", "not"),
+            ("{% include 'other' %}", "template not found"),
         ];
         for (template, reason) in rows {
             let error = render(template, &[]).unwrap_err().to_string();
             assert!(error.contains(reason), "{template}: {error}");
         }
-        assert!(check_prompt_template("{{ name }}").is_ok() && check_prompt_template("{% if %}").is_err());
+    }
+
+    #[test]
+    fn checks_the_syntax_without_variables() {
+        assert!(check_prompt_template("{{ name }}").is_ok());
+        assert!(check_prompt_template("{% if %}").is_err());
     }
 }

@@ -16,7 +16,7 @@ pub struct TokenLimits {
     pub max_concurrent: usize,
     /// Timeout of one tokenization.
     pub timeout: Duration,
-    /// Time for which a routed request with a small body waits for its tokens. The tokenization goes on after it.
+    /// How long the router waits for the tokens of a small request. Tokenization then continues in the background.
     pub request_wait: Duration,
 }
 
@@ -123,6 +123,7 @@ impl Tokenizers {
         // The cause is discarded, because it may quote the text.
         let work = slot.run(move || tokenize(&model, &text).map_err(|_| TokenizeError::Failed));
         let finished = tokio::time::timeout_at(deadline, work).await.map_err(|_| TokenizeError::Late)?;
+        // `None` means that `tokenize` panicked.
         finished.unwrap_or(Err(TokenizeError::Failed))
     }
 }
@@ -136,21 +137,20 @@ mod tests {
     async fn refuses_what_exceeds_a_limit() {
         let dir = tempfile::tempdir().unwrap();
         write_model(&dir.path().join("m"));
-        let limited = |max_bytes, max_concurrent| {
-            let limits =
-                TokenLimits { max_bytes, max_concurrent, timeout: Duration::ZERO, request_wait: Duration::ZERO };
-            Tokenizers::new(LocalModels::load(dir.path()).unwrap(), limits)
-        };
+        let limits =
+            TokenLimits { max_bytes: 2, max_concurrent: 1, timeout: Duration::ZERO, request_wait: Duration::ZERO };
+        let with_limits = |limits| Tokenizers::new(LocalModels::load(dir.path()).unwrap(), limits);
         let later = Instant::now() + Duration::from_secs(60);
-        let busy = Tokenizers { workers: TextWorkers::with_threads(1, 0), ..limited(2, 1) };
-        for (tokenizer, model, deadline, expected) in [
-            (limited(2, 1), "m", later, Ok(3)),
-            (limited(1, 1), "m", later, Err(TokenizeError::TooLong)),
-            (limited(2, 0), "m", later, Err(TokenizeError::TooMany)),
-            (limited(2, 1), "../m", later, Err(TokenizeError::UnknownModel)),
-            (busy, "m", Instant::now(), Err(TokenizeError::Late)),
+        let without_threads = Tokenizers { workers: TextWorkers::with_threads(1, 0), ..with_limits(limits) };
+        for (tokenizers, model, deadline, expected_count) in [
+            (with_limits(limits), "m", later, Ok(3)),
+            (with_limits(TokenLimits { max_bytes: 1, ..limits }), "m", later, Err(TokenizeError::TooLong)),
+            (with_limits(TokenLimits { max_concurrent: 0, ..limits }), "m", later, Err(TokenizeError::TooMany)),
+            (with_limits(limits), "../m", later, Err(TokenizeError::UnknownModel)),
+            (without_threads, "m", Instant::now(), Err(TokenizeError::Late)),
         ] {
-            assert_eq!(tokenizer.message_tokens("t", model, "w1", deadline).await.map(|tokens| tokens.len()), expected);
+            let tokens = tokenizers.message_tokens("t", model, "w1", deadline).await;
+            assert_eq!(tokens.map(|tokens| tokens.len()), expected_count);
         }
     }
 }

@@ -22,7 +22,7 @@ pub struct TextWorkers(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     /// One permit for each thread.
-    threads: Arc<Semaphore>,
+    thread_permits: Arc<Semaphore>,
     thread_count: usize,
     /// Maximum number of slots of all tenants.
     max_slots: usize,
@@ -58,7 +58,7 @@ impl TextWorkers {
 
     pub(crate) fn with_threads(max_slots: usize, thread_count: usize) -> Self {
         Self(Arc::new(Shared {
-            threads: Arc::new(Semaphore::new(thread_count)),
+            thread_permits: Arc::new(Semaphore::new(thread_count)),
             thread_count,
             max_slots,
             admitted: Mutex::default(),
@@ -97,10 +97,12 @@ impl Slot {
     /// Waits for a thread and runs `work` there. Once started, the work finishes even if the future is dropped. Returns
     /// `None` if it panics.
     pub async fn run<R: Send + 'static>(self, work: impl FnOnce() -> R + Send + 'static) -> Option<R> {
-        let permit = Arc::clone(&self.queue_permits).acquire_owned().await.expect("the semaphore is never closed");
-        let thread = Arc::clone(&self.shared.threads).acquire_owned().await.expect("the semaphore is never closed");
+        let queue_permit =
+            Arc::clone(&self.queue_permits).acquire_owned().await.expect("the semaphore is never closed");
+        let thread_permit =
+            Arc::clone(&self.shared.thread_permits).acquire_owned().await.expect("the semaphore is never closed");
         let work = move || {
-            let _guards = (thread, permit, self);
+            let _guards = (thread_permit, queue_permit, self);
             work()
         };
         environment::run_blocking(work).await
@@ -130,14 +132,15 @@ mod tests {
         let order = Arc::new(Mutex::new(String::new()));
         let slots: Vec<_> =
             "aaaaaaaab".chars().filter_map(|name| Some((name, workers.admit(&name.to_string())?))).collect();
-        let first = Arc::clone(&workers.0.threads).acquire_owned().await;
+        let only_thread = Arc::clone(&workers.0.thread_permits).acquire_owned().await;
         let mut all = Box::pin(join_all(slots.into_iter().map(|(name, slot)| {
             let order = Arc::clone(&order);
             slot.run(move || order.lock().push(name))
         })));
         assert!(futures::poll!(&mut all).is_pending());
-        drop(first);
+        drop(only_thread);
         all.await;
+        // Tenant a got half of the slots, and only one of its texts could queue ahead of b.
         assert_eq!(*order.lock(), "abaaa");
     }
 

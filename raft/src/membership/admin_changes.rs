@@ -92,10 +92,10 @@ pub(crate) struct MemberAnswer {
 }
 
 impl MembershipState {
-    /// Carries out a change if this node leads.
+    /// Checks a request against the rules and carries it out, if this node leads.
     pub(crate) async fn apply_change_on_leader(&self, request: &ChangeRequest) -> Result<ChangeDone, ChangeError> {
         let Some((me, raft)) = self.context.raft() else { return Err(ChangeError::NotLeader) };
-        let change = self.resolve_change(request).await;
+        let resolved = self.resolve_change(request).await;
         // A voter may have failed since its last heartbeat, and a removal that can't be committed blocks all writes.
         let is_removal = matches!(request, ChangeRequest::Remove(_));
         let confirmed = if is_removal { self.confirm_reachable().await } else { None };
@@ -107,32 +107,28 @@ impl MembershipState {
             return Err(ChangeError::NotLeader);
         }
         let members = current_members(&metrics);
-        let decision = self.with_leader_view(&metrics, |view| {
-            let mut reachable = view.reachable.to_vec();
-            if let Some(confirmed) = &confirmed {
-                reachable.retain(|id| confirmed.contains(id));
-            }
-            decide_change(&LeaderView { reachable: &reachable, ..*view }, &change).map_err(Status::from)
-        });
+        let decision =
+            self.with_leader_view(&metrics, |view| decide_with_confirmed(view, &resolved, confirmed.as_ref()));
         tracing::info!(?request, decision = ?decision.as_ref().map_err(Status::message), "membership change requested");
         match decision.map_err(ChangeError::Rejected)? {
             Decision::Unchanged { message } => Ok(ChangeDone { message, changed: false }),
             Decision::Busy => Err(ChangeError::OtherChangeInProgress),
-            Decision::TransferLeader(to) => {
-                let leader = self.transfer_leadership(me.node_id, &raft, to).await.map_err(UnknownOutcome::Transfer)?;
-                let ChangeRequest::TransferLeader(requested) = request else {
+            Decision::TransferLeader(successor) => {
+                let new_leader =
+                    self.transfer_leadership(me.node_id, &raft, successor).await.map_err(UnknownOutcome::Transfer)?;
+                let ChangeRequest::TransferLeader(operator_choice) = request else {
                     // The request is to remove this node, which the new leader must do.
                     return Err(ChangeError::NotLeader);
                 };
-                let elected = describe_member(&members, leader);
-                if requested.is_some() && leader != to {
-                    let requested = describe_member(&members, to);
+                let elected = describe_member(&members, new_leader);
+                if operator_choice.is_some() && new_leader != successor {
+                    let requested = describe_member(&members, successor);
                     return Err(UnknownOutcome::OtherLeader { requested, elected }.into());
                 }
                 Ok(ChangeDone { message: format!("{elected} leads now"), changed: true })
             }
             Decision::Commit(_) if is_newly_elected(&metrics) => Err(ChangeError::NewlyElected),
-            Decision::Commit(change) => self.run_change(raft.clone(), members, change, one_at_a_time).await,
+            Decision::Commit(change) => self.execute_in_task(raft.clone(), members, change, one_at_a_time).await,
         }
     }
 
@@ -205,8 +201,8 @@ impl MembershipState {
         })
     }
 
-    /// Runs a change in a task of its own, so that it goes on when the operator stops waiting.
-    async fn run_change(
+    /// Runs [`execute_change`] in a task of its own, so that it goes on when the operator stops waiting.
+    async fn execute_in_task(
         &self,
         raft: Raft,
         members: Vec<Member>,
@@ -227,7 +223,20 @@ impl MembershipState {
     }
 }
 
-/// Carries out a change and describes the result.
+/// Decides on a change. If `confirmed` is given, a member counts as reachable only if it is also in that set.
+fn decide_with_confirmed(
+    view: &LeaderView<'_>,
+    change: &ResolvedChange,
+    confirmed: Option<&BTreeSet<u64>>,
+) -> Result<Decision, Status> {
+    let mut reachable = view.reachable.to_vec();
+    if let Some(confirmed) = confirmed {
+        reachable.retain(|id| confirmed.contains(id));
+    }
+    decide_change(&LeaderView { reachable: &reachable, ..*view }, change).map_err(Status::from)
+}
+
+/// Commits a change to the log, and describes the result for the operator.
 pub(crate) async fn execute_change<C, M>(
     raft: &openraft::Raft<C, M>,
     members: &[Member],

@@ -16,11 +16,11 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 /// Pause between attempts.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Time limit of a change, in proposal timeouts. A change takes two proposals, and may first wait for another change.
 const CHANGE_PROPOSALS: u32 = 3;
-/// Time reserved for the response to reach the caller; a tenth of the caller's timeout if that is less.
-const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
+/// Longest time that is reserved for the response to reach the caller.
+const MAX_RESPONSE_MARGIN: Duration = Duration::from_millis(500);
 
 /// The leader as seen from this node.
 pub(super) enum Leader {
@@ -50,7 +50,7 @@ enum Attempt {
 #[derive(Default)]
 struct History {
     /// True if a failed attempt may have taken effect, for example because only its response was lost.
-    may_be_done: bool,
+    may_have_taken_effect: bool,
     /// The first leader to which the request was forwarded.
     first_leader: Option<u64>,
 }
@@ -80,11 +80,11 @@ impl MembershipState {
             if let Some(response) = self.completed_transfer(&request, &history) {
                 return Ok(response);
             }
-            if Instant::now() + PAUSE >= deadline || self.context.stopping.is_cancelled() {
+            if Instant::now() + RETRY_PAUSE >= deadline || self.context.stopping.is_cancelled() {
                 // openraft keeps naming a leader that is gone. The missing leader is then the cause of the failed call.
                 return Err(if self.context.reachable_leader().is_none() { self.no_leader_error() } else { error });
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 
@@ -96,7 +96,7 @@ impl MembershipState {
                 Attempt::Failed(Status::aborted(format!("{error}; run this again")))
             }
             Err(ChangeError::UnknownOutcome(error)) => {
-                history.may_be_done = true;
+                history.may_have_taken_effect = true;
                 Attempt::Failed(Status::aborted(format!("{error}; `prefixd ctl member list` shows the result")))
             }
             // This node has just resigned, and the forwarding peer looks for the next leader.
@@ -116,7 +116,7 @@ impl MembershipState {
         history.first_leader.get_or_insert(leader);
         let mut answer = self.forward_to_leader(&addr, request, deadline).await;
         if answer.as_ref().is_err_and(is_retryable)
-            && let Some(new_addr) = self.requested_address(request, leader)
+            && let Some(new_addr) = self.new_leader_address(request, leader)
         {
             addr = new_addr;
             answer = self.forward_to_leader(&addr, request, deadline).await;
@@ -125,10 +125,10 @@ impl MembershipState {
             Ok(response) => Attempt::Done(response),
             Err(status) if is_retryable(&status) => {
                 // `Aborted` is an answer of the leader. With the other codes, the answer may have been lost.
-                history.may_be_done |= status.code() != Code::Aborted;
-                Attempt::Failed(leader_error(&addr, status))
+                history.may_have_taken_effect |= status.code() != Code::Aborted;
+                Attempt::Failed(forwarding_error(&addr, status))
             }
-            Err(status) => Attempt::Rejected(leader_error(&addr, status)),
+            Err(status) => Attempt::Rejected(forwarding_error(&addr, status)),
         }
     }
 
@@ -141,7 +141,7 @@ impl MembershipState {
     ) -> Option<wire::ChangeResponse> {
         let ChangeRequest::Remove(member) = request else { return None };
         let is_uncommitted = self.context.metrics().is_some_and(|metrics| is_changing(&metrics));
-        if !history.may_be_done || rejection.code() != Code::NotFound || is_uncommitted {
+        if !history.may_have_taken_effect || rejection.code() != Code::NotFound || is_uncommitted {
             return None;
         }
         let message = format!("{member} is no longer a member");
@@ -150,7 +150,7 @@ impl MembershipState {
 
     /// Returns a success if the request is a transfer to any voter, and leadership has moved since the first attempt.
     fn completed_transfer(&self, request: &ChangeRequest, history: &History) -> Option<wire::ChangeResponse> {
-        if !history.may_be_done || *request != ChangeRequest::TransferLeader(None) {
+        if !history.may_have_taken_effect || *request != ChangeRequest::TransferLeader(None) {
             return None;
         }
         let first_leader = history.first_leader?;
@@ -180,7 +180,7 @@ impl MembershipState {
     }
 
     /// Returns the leader's new address if the request changes it. The leader may no longer answer at its old address.
-    fn requested_address(&self, request: &ChangeRequest, leader: u64) -> Option<String> {
+    fn new_leader_address(&self, request: &ChangeRequest, leader: u64) -> Option<String> {
         let ChangeRequest::UpdateAddress { member, addr } = request else { return None };
         let metrics = self.context.metrics()?;
         let name = &metrics.membership_config.membership().get_node(&leader)?.name;
@@ -199,31 +199,8 @@ impl MembershipState {
         deadline: Instant,
     ) -> Result<wire::ChangeResponse, Status> {
         let mut client = self.admin_client(addr)?;
-        let left = deadline.saturating_duration_since(Instant::now());
-        let forwarded = true;
-        let answer = async {
-            match request.clone() {
-                ChangeRequest::Add { name, addr: node_addr } => {
-                    client.add_member(with_timeout(wire::AddMemberRequest { name, node_addr, forwarded }, left)).await
-                }
-                ChangeRequest::Remove(member) => {
-                    client.remove_member(with_timeout(wire::RemoveMemberRequest { member, forwarded }, left)).await
-                }
-                ChangeRequest::Promote(member) => {
-                    client.promote_member(with_timeout(wire::PromoteMemberRequest { member, forwarded }, left)).await
-                }
-                ChangeRequest::UpdateAddress { member, addr: node_addr } => {
-                    let request = wire::UpdateMemberRequest { member, node_addr, forwarded };
-                    client.update_member(with_timeout(request, left)).await
-                }
-                ChangeRequest::TransferLeader(to) => {
-                    // On the wire, an empty name lets the leader choose.
-                    let to = to.unwrap_or_default();
-                    client.transfer_leader(with_timeout(wire::TransferLeaderRequest { to, forwarded }, left)).await
-                }
-            }
-        };
-        match tokio::time::timeout_at(deadline, answer).await {
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        match tokio::time::timeout_at(deadline, send_forwarded(&mut client, request, time_left)).await {
             Ok(answer) => answer.map(Response::into_inner),
             Err(_) => Err(Status::unavailable(format!("the leader at {addr} did not answer in time"))),
         }
@@ -261,15 +238,44 @@ impl MembershipState {
     }
 }
 
+/// Sends `request`, marked as forwarded so that the receiver doesn't forward it again.
+async fn send_forwarded(
+    client: &mut AdminClient<Channel>,
+    request: &ChangeRequest,
+    timeout: Duration,
+) -> Result<Response<wire::ChangeResponse>, Status> {
+    let forwarded = true;
+    match request.clone() {
+        ChangeRequest::Add { name, addr: node_addr } => {
+            client.add_member(with_timeout(wire::AddMemberRequest { name, node_addr, forwarded }, timeout)).await
+        }
+        ChangeRequest::Remove(member) => {
+            client.remove_member(with_timeout(wire::RemoveMemberRequest { member, forwarded }, timeout)).await
+        }
+        ChangeRequest::Promote(member) => {
+            client.promote_member(with_timeout(wire::PromoteMemberRequest { member, forwarded }, timeout)).await
+        }
+        ChangeRequest::UpdateAddress { member, addr: node_addr } => {
+            let request = wire::UpdateMemberRequest { member, node_addr, forwarded };
+            client.update_member(with_timeout(request, timeout)).await
+        }
+        ChangeRequest::TransferLeader(to) => {
+            // On the wire, an empty name lets the leader choose.
+            let to = to.unwrap_or_default();
+            client.transfer_leader(with_timeout(wire::TransferLeaderRequest { to, forwarded }, timeout)).await
+        }
+    }
+}
+
 /// Time limit of a change, shortened to fit into the caller's `timeout`.
 fn time_limit(propose_timeout: Duration, timeout: Option<Duration>) -> Duration {
     let limit = propose_timeout * CHANGE_PROPOSALS;
     timeout.map_or(limit, |timeout| limit.min(response_time_limit(timeout)))
 }
 
-/// Time within which a response must be sent for a caller with this timeout to receive it.
+/// Time within which a response must be sent. Up to a tenth of the caller's `timeout` is reserved for its delivery.
 pub(crate) fn response_time_limit(timeout: Duration) -> Duration {
-    timeout - (timeout / 10).min(RESPONSE_MARGIN)
+    timeout - (timeout / 10).min(MAX_RESPONSE_MARGIN)
 }
 
 pub(super) fn with_timeout<T>(message: T, timeout: Duration) -> Request<T> {
@@ -284,7 +290,7 @@ fn is_retryable(status: &Status) -> bool {
 }
 
 /// Keeps an answer of the leader as it is, and describes any other failure of the call.
-fn leader_error(addr: &str, status: Status) -> Status {
+fn forwarding_error(addr: &str, status: Status) -> Status {
     match CallFailure::from_status(&status) {
         CallFailure::Answered { .. } => status,
         failure => {

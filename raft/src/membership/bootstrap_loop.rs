@@ -5,6 +5,7 @@
 //! waiting is logged when it changes, and is shown in the node's readiness.
 
 use crate::config::Peer;
+use crate::member::MISSING_NODE_ID;
 use crate::membership::bootstrap_decision::{Action, Answers, DiskState, NodeIdentity, decide};
 use crate::membership::bootstrap_state::{BootstrapState, Disk, DiskFailure, Update};
 use crate::membership::peers::{AskError, JoinAnswer, PeerAnswer, PeerState, Peers, PromiseAnswer};
@@ -54,7 +55,7 @@ pub enum BootstrapError {
 /// Creates or joins a cluster.
 pub struct Bootstrapper<P, D> {
     pub identity: NodeIdentity,
-    /// All peers. May include this node.
+    /// The nodes of `--peers`. May include this node.
     pub peers: Vec<Peer>,
     /// Advertised host:port of this node.
     pub addr: String,
@@ -79,11 +80,11 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
     /// Waits until the disk belongs to a cluster. Returns at once if it already does. This method is cancel safe.
     pub async fn bootstrap(&self, rng: &mut impl CryptoRng) -> Result<Bootstrapped, BootstrapError> {
         let mut backoff = BACKOFF;
-        let mut disk = self.state.watch();
+        let mut disk_state = self.state.watch();
         let mut immediate_rounds = 0;
         loop {
             // The proof in `bootstrap_decision` requires that the disk is read before the peers are asked.
-            let seen = disk.borrow_and_update().clone();
+            let seen = disk_state.borrow_and_update().clone();
             if let Some(failure) = self.state.failure() {
                 return Err(failure.into());
             }
@@ -102,7 +103,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
                 Step::Changed | Step::Idle => {
                     immediate_rounds = 0;
                     let pause = pin!(self.net.sleep(backoff.pause(rng.random())));
-                    let has_disk_changed = matches!(select(pin!(disk.changed()), pause).await, Either::Left(_));
+                    let has_disk_changed = matches!(select(pin!(disk_state.changed()), pause).await, Either::Left(_));
                     if has_disk_changed {
                         backoff.reset();
                     }
@@ -120,7 +121,8 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
             Action::CreateSingle(promise) => {
                 if seen.promise.is_none() {
                     tracing::warn!("founding a new cluster of one node: {promise}");
-                    self.state.promise(seen, &promise)?;
+                    // Even an outdated write means that the disk has changed.
+                    self.state.make_promise(seen, &promise)?;
                     return Ok(Step::Changed);
                 }
                 let cluster_id = promise.cluster_id();
@@ -150,21 +152,27 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
         }
     }
 
+    /// Stores `promise` on this disk, and then asks the peers named in `to` to store it.
     async fn propose(&self, seen: &DiskState, promise: &Promise, to: &[String]) -> Result<Step, BootstrapError> {
         if seen.promise.is_none() {
             tracing::warn!("all peers are empty: founding a new cluster with them: {promise}");
-            if self.state.promise(seen, promise)? == Update::Outdated {
+            if self.state.make_promise(seen, promise)? == Update::Outdated {
                 return Ok(Step::Changed);
             }
         }
-        let requests = self.peers.iter().filter(|peer| to.contains(&peer.name)).map(async |peer| {
-            match self.with_timeout(self.net.promise(peer, promise)).await {
-                Ok(PromiseAnswer::Promised) => None,
-                Ok(PromiseAnswer::Refused { reason, .. }) => Some(format!("{} refuses: {reason}", peer.name)),
-                Err(error) => Some(format!("{}: {error}", peer.name)),
-            }
+        let recipients = self.peers.iter().filter(|peer| to.contains(&peer.name));
+        let requests = recipients.map(async |peer| {
+            let answer = self.with_timeout(self.net.promise(peer, promise)).await;
+            (peer.name.clone(), answer)
         });
-        let failures: Vec<String> = join_all(requests).await.into_iter().flatten().collect();
+        let mut failures = Vec::new();
+        for (name, answer) in join_all(requests).await {
+            match answer {
+                Ok(PromiseAnswer::Promised) => {}
+                Ok(PromiseAnswer::Refused { reason, .. }) => failures.push(format!("{name} refuses: {reason}")),
+                Err(error) => failures.push(format!("{name}: {error}")),
+            }
+        }
         if failures.is_empty() {
             return Ok(Step::Changed);
         }
@@ -172,6 +180,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
         Ok(Step::Idle)
     }
 
+    /// Sends a join request through the nodes named in `via`, and adopts the cluster if its leader accepts.
     async fn ask_to_join(&self, seen: &DiskState, cluster_id: u128, via: &[String]) -> Result<Step, BootstrapError> {
         let others = self.other_nodes();
         let via = via.iter().filter_map(|name| others.iter().find(|peer| peer.name == *name)).cloned().collect();
@@ -199,13 +208,13 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
     }
 
     /// Writes the cluster id to the disk, unless the disk has changed since `seen`.
-    fn adopt(&self, seen: &DiskState, result: Bootstrapped) -> Result<Step, BootstrapError> {
-        let Bootstrapped { cluster_id, node_id, .. } = result;
+    fn adopt(&self, seen: &DiskState, bootstrapped: Bootstrapped) -> Result<Step, BootstrapError> {
+        let Bootstrapped { cluster_id, node_id, .. } = bootstrapped;
         if self.state.adopt(seen, cluster_id)? == Update::Outdated {
             return Ok(Step::Changed);
         }
         tracing::info!(node_id = %format_args!("{node_id:016x}"), "this node belongs to cluster {cluster_id:032x}");
-        Ok(Step::Done(result))
+        Ok(Step::Done(bootstrapped))
     }
 
     /// Returns the nodes of `--peers`, followed by the other nodes of `--members`, without this node.
@@ -249,8 +258,8 @@ fn check_answer(peer: &Peer, answer: PeerAnswer) -> Result<PeerAnswer, AskError>
     if answer.name != peer.name {
         return Err(AskError::WrongName { addr: peer.addr.clone(), name: answer.name });
     }
-    // Valid ids are never 0.
-    if answer.node_id == 0 || matches!(answer.state, PeerState::Member { cluster_id: 0, .. }) {
+    // No cluster has the id 0.
+    if answer.node_id == MISSING_NODE_ID || matches!(answer.state, PeerState::Member { cluster_id: 0, .. }) {
         return Err(AskError::MissingId);
     }
     Ok(answer)

@@ -59,7 +59,7 @@ pub enum Update {
 pub struct BootstrapState<D> {
     disk: D,
     /// Held during a change. Contains the failure after which no more changes are made.
-    writing: Mutex<Option<DiskFailure>>,
+    write_lock: Mutex<Option<DiskFailure>>,
     /// The cached content of the disk.
     state: watch::Sender<DiskState>,
 }
@@ -70,7 +70,7 @@ impl<D: Disk> BootstrapState<D> {
     /// Reads the disk. Blocks.
     pub fn open(disk: D) -> Result<BootstrapState<D>, DiskFailure> {
         let state = watch::Sender::new(disk.read()?);
-        Ok(BootstrapState { disk, writing: Mutex::new(None), state })
+        Ok(BootstrapState { disk, write_lock: Mutex::new(None), state })
     }
 
     /// Returns the cached content of the disk.
@@ -80,12 +80,12 @@ impl<D: Disk> BootstrapState<D> {
 
     /// The write that failed, after which the process must end.
     pub fn failure(&self) -> Option<DiskFailure> {
-        self.writing.lock().clone()
+        self.write_lock.lock().clone()
     }
 
     /// Refuses all further changes, and returns the disk. Blocks while a change is being made.
     pub fn close(&self) -> &D {
-        self.writing.lock().get_or_insert_with(|| DiskFailure::new(Released));
+        self.write_lock.lock().get_or_insert_with(|| DiskFailure::new(Released));
         &self.disk
     }
 
@@ -95,7 +95,7 @@ impl<D: Disk> BootstrapState<D> {
     }
 
     /// Answers a peer that asks for a promise. Blocks for an fsync.
-    pub fn answer(&self, identity: &NodeIdentity, requested: &Promise) -> PromiseAnswer {
+    pub fn answer_promise(&self, identity: &NodeIdentity, requested: &Promise) -> PromiseAnswer {
         let refused = |reason: String, held| PromiseAnswer::Refused { reason, held };
         let lock = match self.lock() {
             Ok(lock) => lock,
@@ -116,7 +116,7 @@ impl<D: Disk> BootstrapState<D> {
     }
 
     /// Stores a promise, unless the disk has changed since `seen`. Blocks.
-    pub fn promise(&self, seen: &DiskState, promise: &Promise) -> Result<Update, DiskFailure> {
+    pub fn make_promise(&self, seen: &DiskState, promise: &Promise) -> Result<Update, DiskFailure> {
         let next = DiskState { promise: Some(promise.clone()), ..seen.clone() };
         self.compare_and_change(seen, next, |disk| disk.make_promise(promise))
     }
@@ -137,7 +137,7 @@ impl<D: Disk> BootstrapState<D> {
     pub fn finish_bootstrap(&self) -> Result<(), DiskFailure> {
         let seen = self.state();
         if seen.cluster_id.is_some() && seen.promise.is_some() {
-            // A disk that belongs to a cluster has no other change left, so `Outdated` means that the promise is gone.
+            // `Outdated` is harmless: the only possible concurrent change is another removal of the promise.
             self.drop_promise(&seen)?;
         }
         Ok(())
@@ -177,7 +177,7 @@ impl<D: Disk> BootstrapState<D> {
 
     /// Takes the write lock, unless an earlier write has failed.
     fn lock(&self) -> Result<WriteLock<'_>, DiskFailure> {
-        let lock = self.writing.lock();
+        let lock = self.write_lock.lock();
         if let Some(failure) = &*lock {
             return Err(failure.clone());
         }

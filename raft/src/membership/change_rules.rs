@@ -106,8 +106,9 @@ pub fn decide_change<'a>(view: &LeaderView<'a>, request: &'a ResolvedChange) -> 
     let decision = view.decide(request);
     let needs_stable_membership = match &decision {
         Ok(Decision::Commit(_)) => true,
-        // These two answers confirm that the request is fulfilled, but an uncommitted change can still be undone.
+        // The request may seem fulfilled only because of an uncommitted change, which can still be undone.
         Ok(Decision::Unchanged { .. }) => !matches!(request, ResolvedChange::TransferLeader(_)),
+        // Likewise, a member may be missing only because of an uncommitted removal.
         Err(Refusal::UnknownMember { .. }) => matches!(request, ResolvedChange::Remove(_)),
         Ok(Decision::TransferLeader(_) | Decision::Busy) | Err(_) => false,
     };
@@ -118,6 +119,7 @@ pub fn decide_change<'a>(view: &LeaderView<'a>, request: &'a ResolvedChange) -> 
 }
 
 impl<'a> LeaderView<'a> {
+    /// Decides as if no other change were in progress.
     fn decide(&self, request: &'a ResolvedChange) -> Result<Decision, Refusal<'a>> {
         match request {
             ResolvedChange::Add { name, addr, found } => self.add(name, addr, found),
@@ -135,16 +137,18 @@ impl<'a> LeaderView<'a> {
     fn find(&self, name_or_id: &'a str) -> Result<&'a Member, Refusal<'a>> {
         let named: Vec<&Member> = self.members.iter().filter(|member| member.name == name_or_id).collect();
         match named[..] {
-            [] => parse_id(name_or_id).and_then(|id| self.member(id)).ok_or_else(|| {
-                let members = self.members.iter().map(|member| member.name.as_str()).collect();
-                Refusal::UnknownMember { name: name_or_id, cluster_id: self.cluster_id, members }
-            }),
+            [] => parse_id(name_or_id).and_then(|id| self.member(id)).ok_or_else(|| self.unknown_member(name_or_id)),
             [member] => Ok(member),
             _ => {
                 let ids = named.iter().map(|member| member.node_id).collect();
                 Err(Refusal::AmbiguousName { name: name_or_id, ids })
             }
         }
+    }
+
+    fn unknown_member(&self, name: &'a str) -> Refusal<'a> {
+        let members = self.members.iter().map(|member| member.name.as_str()).collect();
+        Refusal::UnknownMember { name, cluster_id: self.cluster_id, members }
     }
 
     fn add(
@@ -207,12 +211,13 @@ impl<'a> LeaderView<'a> {
         if remaining.is_empty() {
             return Err(Refusal::LastVoter { name });
         }
-        let unreachable = remaining.iter().filter(|voter| !self.is_reachable(voter.node_id));
-        let unreachable: Vec<&str> = unreachable.map(|voter| voter.name.as_str()).collect();
+        let unreachable_voters = remaining.iter().filter(|voter| !self.is_reachable(voter.node_id));
+        let unreachable: Vec<&str> = unreachable_voters.map(|voter| voter.name.as_str()).collect();
         if remaining.len() - unreachable.len() < quorum(remaining.len()) {
             return Err(Refusal::QuorumLoss { name, voters_left: remaining.len(), unreachable });
         }
         if member.node_id == self.leader {
+            // The leader doesn't remove itself: the request goes to its successor.
             return self.transfer_to_successor();
         }
         Ok(Decision::Commit(Change::RemoveVoter(member.node_id)))

@@ -50,7 +50,7 @@ pub struct UnsupportedLevel {
 /// up to `own_max`.
 ///
 /// # Errors
-/// Some of the `others` support less than the leader, and nothing above `current`.
+/// Fails if a member that supports less than the leader keeps the cluster at `current`.
 pub fn level_to_propose(current: u32, own_max: u32, others: &[MemberSupport]) -> Result<Option<u32>, UpgradeBlocked> {
     let supported = |member: &MemberSupport| member.feature_max.unwrap_or(current);
     let lowest = others.iter().map(supported).fold(own_max, u32::min);
@@ -66,8 +66,14 @@ pub fn level_to_propose(current: u32, own_max: u32, others: &[MemberSupport]) ->
 mod tests {
     use super::*;
 
+    /// Members `m0`, `m1` and so on, which support up to the given levels.
+    fn members(levels: &[Option<u32>]) -> Vec<MemberSupport> {
+        levels.iter().enumerate().map(|(i, max)| MemberSupport { name: format!("m{i}"), feature_max: *max }).collect()
+    }
+
     #[test]
     fn rises_to_the_lowest_supported_level() {
+        // The current level, the leader's maximum, the others' maxima, and the proposal or the blocking members.
         type Row<'a> = (u32, u32, &'a [Option<u32>], Result<Option<u32>, &'a str>);
         let rows: [Row<'_>; 12] = [
             (1, 1, &[], Ok(None)),
@@ -86,34 +92,35 @@ mod tests {
             (3, 3, &[Some(2)], Err("m0 (reads up to 2)")),
             (3, 2, &[Some(2)], Ok(None)),
         ];
-        for (current, own, others, expected) in rows {
-            let readers: Vec<_> = others
-                .iter()
-                .enumerate()
-                .map(|(i, max)| MemberSupport { name: format!("m{i}"), feature_max: *max })
-                .collect();
-            let found = level_to_propose(current, own, &readers);
+        for (current, own_max, others, expected) in rows {
+            let found = level_to_propose(current, own_max, &members(others));
             match (&found, expected) {
-                (Ok(found), Ok(expected)) => assert_eq!(*found, expected, "{current} {own} {others:?}"),
-                (Err(said), Err(part)) => assert!(said.to_string().ends_with(part), "{said}"),
-                _ => panic!("{current} {own} {others:?}: {found:?}"),
+                (Ok(found), Ok(expected)) => assert_eq!(*found, expected, "{current} {own_max} {others:?}"),
+                (Err(error), Err(blocking)) => assert!(error.to_string().ends_with(blocking), "{error}"),
+                _ => panic!("{current} {own_max} {others:?}: {found:?}"),
             }
         }
     }
 
     #[test]
     fn never_exceeds_what_a_member_supports() {
-        for current in 1..=3 {
-            for own in 1..=3 {
-                for code in 0..64 {
-                    let max = |i: u32| Some(code / 4u32.pow(i) % 4).filter(|max| *max > 0);
-                    let readers: Vec<_> =
-                        (0..3).map(|i| MemberSupport { name: format!("m{i}"), feature_max: max(i) }).collect();
-                    if let Ok(Some(level)) = level_to_propose(current, own, &readers) {
-                        assert!(level > current && level <= own);
-                        assert!(readers.iter().all(|member| member.feature_max >= Some(level)), "{readers:?}");
-                    }
+        let answers = [None, Some(1), Some(2), Some(3)];
+        for first in answers {
+            for second in answers {
+                for third in answers {
+                    assert_proposals_are_supported(&members(&[first, second, third]));
                 }
+            }
+        }
+    }
+
+    fn assert_proposals_are_supported(others: &[MemberSupport]) {
+        for current in 1..=3 {
+            for own_max in 1..=3 {
+                let Ok(Some(level)) = level_to_propose(current, own_max, others) else { continue };
+                assert!(level > current, "{level} doesn't exceed {current}");
+                assert!(level <= own_max, "{level} exceeds {own_max}");
+                assert!(others.iter().all(|member| member.feature_max >= Some(level)), "{level}: {others:?}");
             }
         }
     }

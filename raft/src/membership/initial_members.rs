@@ -26,7 +26,7 @@ impl MembershipState {
             return;
         }
         let config = &self.context.config;
-        let mut found = BTreeMap::new();
+        let mut updated_nodes = BTreeMap::new();
         for mut member in current_members(&metrics).into_iter().filter(|member| !member.has_addr()) {
             if member.node_id == me.node_id
                 && let Some(own_addr) = &config.advertise_addr
@@ -36,13 +36,13 @@ impl MembershipState {
             // An address in the peer list takes precedence.
             member.addr = self.context.dialer.addr(&member.name, &member.addr);
             if member.has_addr() {
-                found.insert(member.node_id, MemberNode { name: member.name, addr: member.addr });
+                updated_nodes.insert(member.node_id, MemberNode { name: member.name, addr: member.addr });
             }
         }
-        if found.is_empty() {
+        if updated_nodes.is_empty() {
             return;
         }
-        let update = commit::update_nodes(&raft, found);
+        let update = commit::update_nodes(&raft, updated_nodes);
         match tokio::time::timeout(config.timing.propose_timeout, update).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "could not add addresses to the membership"),

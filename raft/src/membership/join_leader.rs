@@ -1,5 +1,7 @@
 //! The leader's side of joining: answers join requests by the [rules](super::join_rules), and cleans up after
 //! interrupted changes. The free functions also run in the simulation.
+//!
+//! Raft changes voters in two steps. In between, the membership is *joint*: it has both the old and the new voters.
 
 use crate::consensus::instance::Raft;
 use crate::membership::change_rules::MAX_MEMBER_LAG;
@@ -82,13 +84,13 @@ impl MembershipState {
             JoinStep::AlreadyVoter => JoinAnswer::Voter,
             JoinStep::WaitCatchUp => JoinAnswer::Learner,
             JoinStep::Refuse(reason) => JoinAnswer::Refused { reason: reason.to_string() },
-            JoinStep::Busy(reason) => busy(&reason.to_string()),
-            JoinStep::Commit(change) => self.run_join_change(raft, change, request).await,
+            JoinStep::Busy(reason) => JoinAnswer::Busy { reason: reason.to_string() },
+            JoinStep::Commit(change) => self.spawn_join_change(raft, change, request).await,
         }
     }
 
     /// Runs a change in a task of its own, so that it goes on when the joining node stops waiting.
-    async fn run_join_change(&self, raft: Raft, change: JoinChange, request: JoinRequest) -> JoinAnswer {
+    async fn spawn_join_change(&self, raft: Raft, change: JoinChange, request: JoinRequest) -> JoinAnswer {
         let Ok(one_at_a_time) = self.change_lock.clone().try_lock_owned() else {
             return JoinAnswer::Busy { reason: "another membership change is in progress".into() };
         };
@@ -106,7 +108,7 @@ impl MembershipState {
 
     /// Finishes a change that a former leader left incomplete. The membership stays joint until then and can't be
     /// changed. Must be called periodically on the leader.
-    pub(crate) async fn finish_change(&self) {
+    pub(crate) async fn finish_joint_change(&self) {
         let Some((_, raft)) = self.context.raft() else { return };
         let Ok(_one_at_a_time) = self.change_lock.try_lock() else { return };
         match tokio::time::timeout(self.context.config.timing.propose_timeout, finish_joint_change(&raft)).await {
@@ -202,7 +204,12 @@ where
             if remove.is_empty() {
                 tracing::info!(name = joiner.name, added, "a learner has caught up and becomes a voter");
             } else {
-                tracing::warn!(name = joiner.name, added, removed = ?remove, "a new disk of a member replaces its old disks");
+                tracing::warn!(
+                    name = joiner.name,
+                    added,
+                    removed = ?remove,
+                    "a new disk of a member replaces its old disks"
+                );
             }
             commit::promote(&raft, add, &remove).await?;
             Ok(JoinAnswer::Voter)

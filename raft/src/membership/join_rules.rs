@@ -48,9 +48,9 @@ pub enum JoinStep {
 /// A membership change for a joining node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JoinChange {
-    /// Remove lost disks of the same name that are learners, and add the node as a learner.
+    /// Remove the learners in `replace`, which are lost disks of the same name, and add the node as a learner.
     AddLearner { replace: Vec<u64> },
-    /// Make the node a voter and remove other disks of its name, in one joint change.
+    /// Make the disk `add` a voter in place of the disks in `remove`, which have the same name.
     Promote { remove: Vec<u64>, add: u64 },
 }
 
@@ -99,8 +99,8 @@ pub fn next_join_step(view: &JoinView<'_>, joiner: &JoinRequest) -> JoinStep {
     if view.is_changing {
         return JoinStep::Busy(JoinDelay::OtherChange);
     }
-    let as_member = view.members.iter().find(|member| member.node_id == joiner.node_id);
-    if as_member.is_some_and(|member| member.voter) {
+    let joiner_entry = view.members.iter().find(|member| member.node_id == joiner.node_id);
+    if joiner_entry.is_some_and(|member| member.voter) {
         return JoinStep::AlreadyVoter;
     }
     if view.members.iter().all(|member| member.name != joiner.name) {
@@ -111,7 +111,7 @@ pub fn next_join_step(view: &JoinView<'_>, joiner: &JoinRequest) -> JoinStep {
     if let Some(active) = old_disks.iter().find(|member| view.reachable.contains(&member.node_id)) {
         return JoinStep::Busy(JoinDelay::OldDiskActive { name: active.name.clone(), node_id: active.node_id });
     }
-    if as_member.is_none() {
+    if joiner_entry.is_none() {
         let learners = old_disks.iter().filter(|member| !member.voter);
         return JoinStep::Commit(JoinChange::AddLearner { replace: learners.map(|member| member.node_id).collect() });
     }
@@ -127,10 +127,10 @@ pub fn next_join_step(view: &JoinView<'_>, joiner: &JoinRequest) -> JoinStep {
 /// check this periodically, because a slow join can add such a disk after it was replaced.
 pub fn stale_learners(members: &[Member], reachable: &[u64]) -> Vec<u64> {
     let is_reachable = |member: &Member| reachable.contains(&member.node_id);
-    let has_active_voter =
+    let has_reachable_voter =
         |name: &str| members.iter().any(|other| other.name == name && other.voter && is_reachable(other));
     let unreachable_learners = members.iter().filter(|member| !member.voter && !is_reachable(member));
-    unreachable_learners.filter(|learner| has_active_voter(&learner.name)).map(|learner| learner.node_id).collect()
+    unreachable_learners.filter(|learner| has_reachable_voter(&learner.name)).map(|learner| learner.node_id).collect()
 }
 
 fn check_joiner(view: &JoinView<'_>, joiner: &JoinRequest) -> Result<(), JoinRefusal> {

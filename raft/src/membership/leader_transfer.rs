@@ -14,8 +14,8 @@ use tokio::time::Instant;
 const MAX_SUCCESSORS: usize = 2;
 /// Time for a membership change in progress to end before a stopping leader transfers leadership.
 const CHANGE_WAIT: Duration = Duration::from_secs(1);
-/// Interval at which the successor is asked for its leader.
-const ASK_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval at which the successor is polled for its leader.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Leadership didn't move to another node, as far as this node knows.
 #[derive(Debug, thiserror::Error)]
@@ -81,22 +81,22 @@ impl MembershipState {
                 leader = self.poll_for_leader(successor, term) => leader,
             }
         };
-        let leader = tokio::time::timeout(limit, new_leader).await.map_err(|_| TransferError::TimedOut(limit))??;
+        let leader = tokio::time::timeout(limit, new_leader).await.unwrap_or(Err(TransferError::TimedOut(limit)))?;
         if leader == own_id { Err(TransferError::Reelected) } else { Ok(leader) }
     }
 
     /// Polls the successor until it knows the leader of a term after `term`. Failed polls are tolerated during the
     /// first election timeout. The caller limits the total time.
     async fn poll_for_leader(&self, successor: u64, term: u64) -> Result<u64, TransferError> {
-        let answer_due = Instant::now() + self.context.config.timing.election_max;
+        let retry_until = Instant::now() + self.context.config.timing.election_max;
         loop {
-            tokio::time::sleep(ASK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let metrics = self.context.metrics();
             let addr = metrics.and_then(|metrics| self.context.addr_of(&metrics, successor));
             let Some(addr) = addr else { continue };
             let status = match self.context.peer_statuses.ask(&addr).await {
                 Ok(status) => status,
-                Err(_) if Instant::now() < answer_due => continue,
+                Err(_) if Instant::now() < retry_until => continue,
                 Err(error) => return Err(TransferError::SuccessorFailed(error)),
             };
             if let Some(leader) = status.leader

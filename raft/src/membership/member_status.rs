@@ -19,11 +19,12 @@ impl MembershipState {
         let Some(mut list) = self.fetch_members_from_leader().await else {
             return self.list_members_locally().await;
         };
-        // A member that doesn't answer the leader may still answer this node. Only an answer sets `ready`.
-        let polled = self.polled_members().members;
+        // A member that doesn't answer the leader may still answer this node.
+        let polled_rows = self.polled_members().members;
+        // The leader leaves `ready` unset for the members that didn't answer.
         let unanswered = list.members.iter_mut().filter(|row| row.ready.is_none());
         for row in unanswered {
-            if let Some(polled) = polled.iter().find(|polled| polled.node_id == row.node_id) {
+            if let Some(polled) = polled_rows.iter().find(|polled| polled.node_id == row.node_id) {
                 row.stale_ms = polled.stale_ms;
                 row.cannot_call.clone_from(&polled.cannot_call);
             }

@@ -67,7 +67,8 @@ mod tests {
     #[test]
     fn warns_of_every_peer_in_another_cluster() {
         assert_eq!(split_finding(7, &views("b c7*")), None);
-        assert!(split_finding(7, &views("b8* c9* d7")).is_some_and(|found| found.fix.contains("stop b and c,")));
+        let fix = split_finding(7, &views("b8* c9* d7")).map(|finding| finding.fix).unwrap_or_default();
+        assert!(fix.contains("stop b and c,"), "{fix}");
     }
 
     #[test]
@@ -77,7 +78,8 @@ mod tests {
         }
         for text in ["b8* c8*", "b8* c8", "b8* c8* d8 e7", "b8* c8* d9"] {
             let reason = detect_other_cluster(7, &views(text)).unwrap_or_default();
-            assert!(reason.starts_with("b and c") && reason.contains("--bootstrap=never"), "{text}: {reason}");
+            assert!(reason.starts_with("b and c"), "{text}: {reason}");
+            assert!(reason.contains("--bootstrap=never"), "{text}: {reason}");
         }
     }
 }

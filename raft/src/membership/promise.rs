@@ -122,15 +122,20 @@ impl fmt::Display for Promise {
 mod tests {
     use super::*;
 
-    fn list(members: &[(&str, u64)]) -> Result<Promise, InvalidPromise> {
+    fn promise_of(members: &[(&str, u64)]) -> Result<Promise, InvalidPromise> {
         Promise::new(7, members.iter().map(|(name, id)| ((*name).to_owned(), *id)).collect())
     }
 
     #[test]
-    fn rejects_malformed_member_lists() {
-        let good = list(&[("a", 3), ("b", 1)]).unwrap();
-        assert_eq!(good.names().collect::<Vec<_>>(), ["a", "b"]);
-        assert_eq!((good.node_id_of("b"), good.node_id_of("c")), (Some(1), None));
+    fn finds_founders_by_name() {
+        let promise = promise_of(&[("a", 3), ("b", 1)]).unwrap();
+        assert_eq!(promise.names().collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(promise.node_id_of("b"), Some(1));
+        assert_eq!(promise.node_id_of("c"), None);
+    }
+
+    #[test]
+    fn rejects_malformed_promises() {
         let long = "x".repeat(MAX_NAME_BYTES + 1);
         let bad = [
             (vec![], "0 members"),
@@ -142,11 +147,11 @@ mod tests {
             (vec![(long.as_str(), 1)], "name of 256 bytes"),
         ];
         for (members, expected) in bad {
-            let error = list(&members).unwrap_err().to_string();
+            let error = promise_of(&members).unwrap_err().to_string();
             assert!(error.contains(expected), "{members:?}: {error}");
         }
-        assert!(Promise::new(0, vec![("a".into(), 1)]).is_err());
+        assert!(matches!(Promise::new(0, vec![("a".into(), 1)]), Err(InvalidPromise::ZeroClusterId)));
         let many = (0..=MAX_FOUNDERS as u64).map(|id| (format!("n{id:03}"), id + 1)).collect();
-        assert!(Promise::new(1, many).is_err());
+        assert!(matches!(Promise::new(1, many), Err(InvalidPromise::MemberCount(_))));
     }
 }

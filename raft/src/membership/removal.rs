@@ -57,20 +57,22 @@ fn describe_other_clusters(cluster_id: u128, views: &[PeerView]) -> Option<Strin
 mod tests {
     use super::*;
 
-    const MINE: u128 = 7;
+    const OWN_CLUSTER: u128 = 7;
+    const OWN_ID: u64 = 1;
 
     /// `b`: no cluster. `b7`: member of 7 without a leader. `b7*`: leads 7 with this disk. `b7-`: leads 7 without it.
     fn views(text: &str) -> Vec<PeerView> {
-        let one = |word: &str| {
+        let view = |word: &str| {
             let name = word.get(..1).unwrap_or_default().to_owned();
             let node_id = u64::from(name.as_bytes()[0] - b'a') + 1;
             let cluster_id = word.get(1..2).and_then(|digit| digit.parse().ok());
             let member = |node_id| Member { node_id, name: String::new(), addr: String::new(), voter: true };
             let leads = word.ends_with('*') || word.ends_with('-');
-            let members = if word.ends_with('*') { vec![member(1), member(node_id)] } else { vec![member(node_id)] };
+            let members =
+                if word.ends_with('*') { vec![member(OWN_ID), member(node_id)] } else { vec![member(node_id)] };
             PeerView { name, node_id, cluster_id, leader: leads.then_some(node_id), members }
         };
-        text.split_whitespace().map(one).collect()
+        text.split_whitespace().map(view).collect()
     }
 
     #[test]
@@ -87,14 +89,14 @@ mod tests {
             ("b8* c", Some("of its peers b belongs to 00000000000000000000000000000008: that")),
             (
                 "b8 c9*",
-                Some("b belongs to 00000000000000000000000000000008, c belongs to 0000000000000000000000000000000"),
+                Some("b belongs to 00000000000000000000000000000008, c belongs to 00000000000000000000000000000009"),
             ),
         ];
         for (text, expected) in rows {
-            let found = detect_removal("a", MINE, 1, &views(text));
+            let found = detect_removal("a", OWN_CLUSTER, OWN_ID, &views(text));
             match (&found, expected) {
                 (None, None) => {}
-                (Some(said), Some(part)) => assert!(said.contains(part), "{text}: {said}"),
+                (Some(reason), Some(part)) => assert!(reason.contains(part), "{text}: {reason}"),
                 _ => panic!("{text}: {found:?}"),
             }
         }

@@ -55,7 +55,7 @@ impl MembershipState {
         let promise = promise_from_wire(promise).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let identity = self.node_identity();
         let state = self.bootstrap_state.clone();
-        let answer = tokio::task::spawn_blocking(move || state.answer(&identity, &promise)).await;
+        let answer = tokio::task::spawn_blocking(move || state.answer_promise(&identity, &promise)).await;
         let answer = answer.map_err(|error| Status::internal(error.to_string()))?;
         Ok(match answer {
             PromiseAnswer::Promised => wire::PromiseResponse { promised: true, ..Default::default() },

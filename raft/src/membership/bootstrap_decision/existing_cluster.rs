@@ -1,4 +1,6 @@
 //! The decisions of a node without a cluster, when at least one of its peers belongs to a cluster.
+//!
+//! A member is a *disk*: a node that has lost its data directory returns with the same name and a new id.
 
 use crate::member::{Member, quorum};
 use crate::membership::bootstrap_decision::{Action, Observations};
@@ -9,8 +11,8 @@ pub(super) fn join_existing(seen: &Observations<'_>, cluster_id: u128) -> Action
     if let Some(other) = own_member_entries(seen).find(|member| member.name != seen.identity.name) {
         return Action::Stop {
             reason: format!(
-                "the cluster {cluster_id:032x} knows this disk ({:016x}) as {}, not as {}; start it with --node-name={}, \
-                 or empty its data directory",
+                "the cluster {cluster_id:032x} knows this disk ({:016x}) as {}, not as {}; start it with \
+                 --node-name={}, or empty its data directory",
                 other.node_id, other.name, seen.identity.name, other.name
             ),
         };
@@ -39,15 +41,15 @@ pub(super) fn join_existing(seen: &Observations<'_>, cluster_id: u128) -> Action
 /// Next action of a node whose peers belong to different clusters, as after a recovery that several disks have
 /// survived. The node joins a cluster once the answers prove that all other clusters have lost their quorum.
 pub(super) fn join_one_of_several(seen: &Observations<'_>) -> Action {
-    let mut answers = seen.answers.clone();
+    let mut live_answers = seen.answers.clone();
     for answer in seen.answered() {
         if let PeerState::Member { cluster_id, members, .. } = &answer.state
             && lost_quorum(seen, *cluster_id, members).is_some()
         {
-            answers.remove(&answer.name);
+            live_answers.remove(&answer.name);
         }
     }
-    let remaining = Observations { answers: &answers, ..*seen };
+    let remaining = Observations { answers: &live_answers, ..*seen };
     let live_clusters: Vec<u128> = remaining.clusters().into_keys().collect();
     if let [cluster_id] = live_clusters[..]
         && seen.disk.promise.is_none()
@@ -67,10 +69,10 @@ pub(super) fn join_one_of_several(seen: &Observations<'_>) -> Action {
 struct LostQuorum<'a> {
     /// Names of the voters whose disks have left the cluster.
     gone: Vec<&'a str>,
-    voters: usize,
+    voter_count: usize,
 }
 
-/// Returns the loss if so many voters answer with another disk, or for another cluster, that the rest are no quorum.
+/// Returns a proof if so many voters answer with another disk, or for another cluster, that the rest are no quorum.
 fn lost_quorum<'a>(seen: &Observations<'_>, cluster_id: u128, members: &'a [Member]) -> Option<LostQuorum<'a>> {
     let mut other_clusters = seen.clusters();
     other_clusters.remove(&cluster_id);
@@ -84,14 +86,14 @@ fn lost_quorum<'a>(seen: &Observations<'_>, cluster_id: u128, members: &'a [Memb
         }
     }
     let is_lost = !voters.is_empty() && voters.len() - gone.len() < quorum(voters.len());
-    is_lost.then_some(LostQuorum { gone, voters: voters.len() })
+    is_lost.then_some(LostQuorum { gone, voter_count: voters.len() })
 }
 
 /// Asks to join, unless the cluster has lost its quorum or has no leader.
 fn ask_to_join(seen: &Observations<'_>, cluster_id: u128) -> Action {
     let members = leaders_members(seen).or_else(|| any_members(seen)).unwrap_or_default();
-    if let Some(LostQuorum { gone, voters }) = lost_quorum(seen, cluster_id, members) {
-        let loss = format!("the disks of {} are gone, of {voters} voters", gone.join(", "));
+    if let Some(LostQuorum { gone, voter_count }) = lost_quorum(seen, cluster_id, members) {
+        let loss = format!("the disks of {} are gone, of {voter_count} voters", gone.join(", "));
         return Action::Wait {
             reason: format!(
                 "cluster {cluster_id:032x} has permanently lost its quorum: {loss}; run `prefixd ctl recover --yes` on \

@@ -73,7 +73,8 @@ fn bootstrap_with_peers(seen: &Observations<'_>, fresh_cluster_id: u128) -> Acti
     }
 }
 
-/// Next action of a node whose disk holds a promise.
+/// Next action of a node whose disk holds a promise. The node drops the promise if a founder has lost its disk, and
+/// adopts the cluster if all disks hold the promise. Until then, the coordinator repeats its proposal.
 fn continue_with_promise(seen: &Observations<'_>, held: &Promise) -> Action {
     if !held.names().eq(seen.identity.peer_names.iter().map(String::as_str)) {
         return Action::Stop {
@@ -89,7 +90,7 @@ fn continue_with_promise(seen: &Observations<'_>, held: &Promise) -> Action {
         return Action::Stop { reason };
     }
     let unanswered = seen.describe_unanswered();
-    let without_promise = peers_without(seen, held);
+    let without_promise = peers_without_promise(seen, held);
     if unanswered.is_none() {
         let has_lost_disk = |founder: &&Founder| seen.current_id(&founder.name) != Some(founder.node_id);
         if let Some(Founder { name, node_id: id }) = held.founders().iter().find(has_lost_disk) {
@@ -114,8 +115,8 @@ fn continue_with_promise(seen: &Observations<'_>, held: &Promise) -> Action {
 /// Proposes a new cluster, or the promise that a peer holds for the same disks. All peers have answered, and this node
 /// coordinates.
 fn propose(seen: &Observations<'_>, fresh_cluster_id: u128) -> Action {
-    let current = seen.identity.peer_names.iter().filter_map(|name| Some((name.clone(), seen.current_id(name)?)));
-    let mut promise = match Promise::new(fresh_cluster_id, current.collect()) {
+    let founders = seen.identity.peer_names.iter().filter_map(|name| Some((name.clone(), seen.current_id(name)?)));
+    let mut promise = match Promise::new(fresh_cluster_id, founders.collect()) {
         Ok(promise) => promise,
         Err(error) => return Action::Stop { reason: error.to_string() },
     };
@@ -131,12 +132,12 @@ fn propose(seen: &Observations<'_>, fresh_cluster_id: u128) -> Action {
             promise = held.clone();
         }
     }
-    let to = peers_without(seen, &promise).into_iter().map(|answer| answer.name.clone()).collect();
+    let to = peers_without_promise(seen, &promise).into_iter().map(|answer| answer.name.clone()).collect();
     Action::Propose { promise, to }
 }
 
 /// The peers that have answered and don't hold `promise`.
-fn peers_without<'a>(seen: &'a Observations<'_>, promise: &Promise) -> Vec<&'a PeerAnswer> {
+fn peers_without_promise<'a>(seen: &'a Observations<'_>, promise: &Promise) -> Vec<&'a PeerAnswer> {
     seen.answered().filter(|answer| !matches!(&answer.state, PeerState::Promised(held) if held == promise)).collect()
 }
 

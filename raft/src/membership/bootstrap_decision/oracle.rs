@@ -1,233 +1,242 @@
-//! Second implementation of the rules of [`super`], for the words of `cases.txt`. The tests compare both for all
-//! combinations of mode, node, own disk and answers.
+//! A second implementation of the rules of [`super`]. The tests compare both for all combinations of mode, node, own
+//! disk and answers.
+//!
+//! A *word* describes a disk or an answer in the notation at the top of `cases.txt`. A *node* is an index of [`NAMES`].
 
-/// A disk: number of its node, and true if it replaced a lost one.
-type Disk = (usize, bool);
+const NAMES: [&str; 3] = ["a", "b", "c"];
+/// The node that proposes a new cluster.
+const COORDINATOR: usize = 0;
+/// The id that the tests provide for a new cluster.
+const FRESH_CLUSTER: u8 = 6;
+const NO_ANSWER: &str = "-";
+/// The id of each node's first disk.
+const FIRST_DISKS: [u64; 3] = [1, 2, 3];
+/// The id of each node's disk after the loss of the first.
+const NEW_DISKS: [u64; 3] = [101, 102, 103];
+const DISKS_AFTER_LOSS_OF_C: [u64; 3] = [1, 2, 103];
 
-const PLACES: [&str; 3] = ["a", "b", "c"];
+/// Another node and the word for its answer.
+type Answer<'a> = (usize, &'a str);
 
-/// One combination.
+/// The input of one decision.
 pub(super) struct World<'a> {
+    /// The value of `--bootstrap`.
     pub(super) mode: &'a str,
-    /// Number of the node that decides.
+    /// The node that decides.
     pub(super) me: usize,
-    /// State of its disk.
+    /// The word for its disk.
     pub(super) held: &'a str,
-    /// Number and answer of the two others, by name.
-    pub(super) others: [(usize, &'a str); 2],
+    /// The answers of the other nodes, sorted by name.
+    pub(super) others: [Answer<'a>; 2],
 }
 
-/// A promise: cluster id, and true if it names the replaced disk of `c`.
-fn promised(word: &str) -> Option<(u8, bool)> {
-    match word.trim_end_matches('\'') {
-        "L" => Some((7, false)),
-        "K" => Some((8, false)),
-        "M" => Some((9, true)),
-        _ => None,
-    }
+#[derive(Clone, Copy, PartialEq)]
+struct Promise {
+    cluster: u8,
+    disks: [u64; 3],
 }
 
-fn later(word: &str) -> bool {
-    word.ends_with('\'')
-}
-
-fn cluster(word: &str) -> Option<u8> {
-    word.strip_prefix('m').and_then(|rest| rest.as_bytes().first()).map(|digit| digit - b'0')
+struct Member {
+    name: &'static str,
+    disk: u64,
+    is_voter: bool,
 }
 
 impl World<'_> {
-    fn mine(&self) -> Disk {
-        (self.me, later(self.held))
-    }
-
-    /// The disk that a node has now.
-    fn current(&self, identity: usize) -> Option<Disk> {
-        if identity == self.me {
-            return Some(self.mine());
-        }
-        let (_, word) = self.others.into_iter().find(|(other, _)| *other == identity)?;
-        (word != "-").then(|| (identity, later(word)))
-    }
-
-    /// Member list of an answer: name, disk, voter.
-    fn listing(&self, (identity, word): (usize, &str)) -> Vec<(&'static str, Disk, bool)> {
-        let three = |c: bool| vec![("a", (0, false), true), ("b", (1, false), true), ("c", (2, c), true)];
-        match word {
-            "m7" | "m7*" | "m7>" => three(false),
-            "m7-" => three(true),
-            "m7l*" => vec![("a", (0, false), true), ("b", (1, false), true), ("c", self.mine(), false)],
-            "m7-wrong" => vec![("z", self.mine(), true)],
-            "m5" | "m5*" => vec![(PLACES[identity], (identity, false), true)],
-            _ => Vec::new(),
-        }
-    }
-
-    /// Number of the node that an answer takes for the leader.
-    fn leader(&self, (identity, word): (usize, &str)) -> Option<usize> {
-        match word {
-            "m7>" => Some(0),
-            "m7*" | "m7-" | "m7l*" | "m5*" => Some(identity),
-            _ => None,
-        }
-    }
-
-    fn leads(&self, other: (usize, &str)) -> bool {
-        self.leader(other) == Some(other.0)
-    }
-
-    fn members(&self) -> impl Iterator<Item = (usize, &str)> {
-        self.others.into_iter().filter(|(_, word)| cluster(word).is_some())
-    }
-
-    /// Expected action, as in `cases.txt`.
-    pub(super) fn verdict(&self) -> String {
+    /// Returns the expected action, in the notation of `cases.txt`.
+    pub(super) fn expected_action(&self) -> String {
         if self.held == "m7" {
             return "start".into();
         }
-        // A copied disk, or a cluster of one with other nodes in the peer list.
-        if self.others.iter().any(|(_, word)| *word == "twin") || self.mode == "solo" {
+        // A copied disk, or a single-node cluster with other nodes in the peer list.
+        if self.has_answer("twin") || self.mode == "solo" {
             return "stop".into();
         }
-        let clusters: Vec<u8> = self.members().filter_map(|(_, word)| cluster(word)).collect();
+        let clusters: Vec<u8> = self.others.into_iter().filter_map(|(_, word)| cluster_of(word)).collect();
         match clusters[..] {
-            [] => self.founding(),
-            [x, y] if x != y => self.choosing(),
-            [cluster, ..] => self.entering(cluster),
+            [] => self.create_cluster(),
+            [first, second] if first != second => self.choose_cluster(),
+            [cluster, ..] => self.join(cluster),
         }
     }
 
-    /// Expected action when the two others belong to different clusters.
-    fn choosing(&self) -> String {
-        if promised(self.held).is_some() {
+    /// The action when one peer belongs to cluster 5 and the other to cluster 7.
+    fn choose_cluster(&self) -> String {
+        if promise_of(self.held).is_some() {
             return "stop".into();
         }
-        let (five, seven): (Vec<_>, Vec<_>) = self.members().partition(|(_, word)| cluster(word) == Some(5));
-        let voters: Vec<_> = self.listing(seven[0]).into_iter().filter(|(_, _, voter)| *voter).collect();
-        let is_gone = |(name, disk, _): &&(&str, Disk, bool)| {
-            let identity = PLACES.iter().position(|known| known == name);
-            identity.is_some_and(|identity| identity == five[0].0 || self.current(identity) != Some(*disk))
-        };
+        let mut answers = self.others;
+        answers.sort_by_key(|&(_, word)| cluster_of(word));
+        let [answer_of_5 @ (node_of_5, _), answer_of_7 @ (node_of_7, _)] = answers;
         // The only voter of cluster 5 answers, so only cluster 7 can have lost its quorum.
-        if !voters.is_empty() && voters.iter().filter(is_gone).count() * 2 >= voters.len() {
-            return World { others: [five[0], (seven[0].0, "-")], ..*self }.entering(5);
+        let is_gone = |voter: &Member| voter.name == NAMES[node_of_5] || self.has_other_disk(voter);
+        if has_lost_quorum(&self.member_list(answer_of_7), is_gone) {
+            return World { others: [answer_of_5, (node_of_7, NO_ANSWER)], ..*self }.join(5);
         }
         "stop".into()
     }
 
-    fn entering(&self, cluster: u8) -> String {
-        let rows: Vec<_> = self.members().flat_map(|member| self.listing(member)).collect();
-        let counted: Vec<_> = rows.iter().filter(|(_, disk, _)| *disk == self.mine()).collect();
-        if counted.iter().any(|(name, _, _)| *name != PLACES[self.me]) {
+    /// The action when `cluster` is the only cluster in the answers.
+    fn join(&self, cluster: u8) -> String {
+        let listed = self.others.into_iter().flat_map(|answer| self.member_list(answer));
+        let own_entries: Vec<Member> = listed.filter(|member| member.disk == self.own_disk()).collect();
+        if own_entries.iter().any(|member| member.name != NAMES[self.me]) {
             return "stop".into();
         }
-        let own = promised(self.held);
-        let initial_members = if own.is_some_and(|(promised, _)| promised == cluster) { " found" } else { "" };
-        if !counted.is_empty() {
-            let voter = counted.iter().any(|(_, _, voter)| *voter);
-            return format!("adopt {cluster}{initial_members} {}", if voter { "voter" } else { "learner" });
+        let promise = promise_of(self.held);
+        let is_founder = promise.is_some_and(|promise| promise.cluster == cluster);
+        if !own_entries.is_empty() {
+            let initial_members = if is_founder { " found" } else { "" };
+            let role = if own_entries.iter().any(|member| member.is_voter) { "voter" } else { "learner" };
+            return format!("adopt {cluster}{initial_members} {role}");
         }
-        match own {
-            // A member of the cluster that was promised: all had promised, so it came true; unless its leader says that
-            // this disk's place has been given to another since.
-            Some((promised, _)) if promised == cluster => {
-                let replaced = self.members().any(|member| self.leads(member) && !self.listing(member).is_empty());
-                if replaced { "drop".into() } else { format!("adopt {cluster} found voter") }
-            }
-            Some(_) => "stop".into(),
-            None => self.asking(cluster),
+        if is_founder {
+            // No peer lists this disk, but only the leader's list proves that the disk was replaced.
+            let is_replaced = self.others.into_iter().any(is_leader);
+            return if is_replaced { "drop".into() } else { format!("adopt {cluster} found voter") };
         }
+        if promise.is_some() { "stop".into() } else { self.ask_to_join(cluster) }
     }
 
-    fn asking(&self, cluster: u8) -> String {
-        let told = |member: &(usize, &str)| !self.listing(*member).is_empty();
-        let source = self.members().filter(told).find(|m| self.leads(*m)).or_else(|| self.members().find(told));
-        let voters: Vec<_> =
-            source.map(|member| self.listing(member)).unwrap_or_default().into_iter().filter(|row| row.2).collect();
-        let identity = |name: &str| PLACES.iter().position(|known| *known == name);
-        let gone = voters
-            .iter()
-            .filter(|(name, disk, _)| {
-                identity(name).and_then(|identity| self.current(identity)).is_some_and(|current| current != *disk)
-            })
-            .count();
-        if !voters.is_empty() && (voters.len() - gone) * 2 <= voters.len() {
+    /// The action of an empty disk that no member of `cluster` lists.
+    fn ask_to_join(&self, cluster: u8) -> String {
+        let mut leader_first = self.others;
+        leader_first.sort_by_key(|&answer| !is_leader(answer));
+        let mut lists = leader_first.into_iter().map(|answer| self.member_list(answer));
+        let members = lists.find(|list| !list.is_empty()).unwrap_or_default();
+        if has_lost_quorum(&members, |voter| self.has_other_disk(voter)) {
             return "wait".into();
         }
-        let knowing: Vec<_> = self.members().filter(|member| self.leader(*member).is_some()).collect();
-        let (first, rest): (Vec<_>, Vec<_>) = knowing.into_iter().partition(|member| self.leads(*member));
-        let via: Vec<&str> = first.into_iter().chain(rest).map(|(identity, _)| PLACES[identity]).collect();
+        let with_leader = leader_first.into_iter().filter(|&answer| known_leader(answer).is_some());
+        let via: Vec<&str> = with_leader.map(|(node, _)| NAMES[node]).collect();
         if via.is_empty() { "wait".into() } else { format!("ask {cluster} via {}", via.join(",")) }
     }
 
-    fn founding(&self) -> String {
-        let unanswered = self.others.iter().any(|(_, word)| *word == "-");
-        let strangers = self.others.iter().any(|(_, word)| *word == "other");
-        match promised(self.held) {
-            Some(_) if strangers && self.mode == "peers" => "stop".into(),
-            Some(own) => self.keeping(own, unanswered),
+    /// The action when no answer shows a cluster.
+    fn create_cluster(&self) -> String {
+        let peer_lists_differ = self.has_answer("other");
+        match promise_of(self.held) {
+            Some(_) if peer_lists_differ && self.mode == "peers" => "stop".into(),
+            Some(promise) => self.continue_with_promise(promise),
             None if self.mode == "never" => "wait".into(),
-            None if strangers => "stop".into(),
-            None if unanswered || self.me != 0 => "wait".into(),
-            None => self.proposing(),
+            None if peer_lists_differ => "stop".into(),
+            None => match self.all_disks() {
+                Some(disks) if self.me == COORDINATOR => self.propose(disks),
+                _ => "wait".into(),
+            },
         }
     }
 
-    /// Expected action of a node that holds a promise.
-    fn keeping(&self, own: (u8, bool), unanswered: bool) -> String {
-        let named = |identity: usize| (identity, identity == 2 && own.1);
-        if !unanswered && (0..3).any(|identity| self.current(identity) != Some(named(identity))) {
+    /// The action of a node that holds `promise`.
+    fn continue_with_promise(&self, promise: Promise) -> String {
+        if self.all_disks().is_some_and(|disks| disks != promise.disks) {
             return "drop".into();
         }
-        let lacking: Vec<_> =
-            self.others.into_iter().filter(|(_, word)| *word != "-" && promised(word) != Some(own)).collect();
         if self.mode != "peers" {
             return "wait".into();
         }
-        if !unanswered && lacking.is_empty() {
-            return format!("adopt {} found voter", own.0);
+        if self.others.into_iter().all(|(_, word)| promise_of(word) == Some(promise)) {
+            return format!("adopt {} found voter", promise.cluster);
         }
-        let able: Vec<&str> = lacking
-            .into_iter()
-            .filter(|(identity, _)| self.current(*identity) == Some(named(*identity)))
-            .map(|(identity, _)| PLACES[identity])
-            .collect();
-        if able.is_empty() || self.me != 0 {
-            return "wait".into();
-        }
-        let c = if own.1 { 103 } else { 3 };
-        format!("propose {} a1 b2 c{c} to {}", own.0, able.join(","))
+        let to = self.founders_to_ask(promise);
+        if to.is_empty() || self.me != COORDINATOR { "wait".into() } else { format_proposal(promise, &to) }
     }
 
-    /// Expected action of the coordinator when all disks are empty or hold promises.
-    fn proposing(&self) -> String {
-        let number = |identity: usize| {
-            let (identity, later) = self.current(identity).unwrap_or((identity, false));
-            identity + 1 + if later { 100 } else { 0 }
-        };
-        let ids = [number(0), number(1), number(2)];
-        let mut chosen = None;
-        for (_, word) in self.others {
-            if let Some(list) = promised(word) {
-                if ids != [1, 2, if list.1 { 103 } else { 3 }] {
-                    return "wait".into();
-                }
-                chosen = Some(list);
+    /// The action of the coordinator when it holds no promise and all nodes have answered.
+    fn propose(&self, disks: [u64; 3]) -> String {
+        let mut promise = Promise { cluster: FRESH_CLUSTER, disks };
+        for held in self.others.into_iter().filter_map(|(_, word)| promise_of(word)) {
+            if held.disks != disks {
+                return "wait".into();
             }
+            promise = held;
         }
-        let lacking: Vec<&str> = self
-            .others
-            .into_iter()
-            .filter(|(_, word)| promised(word).is_none() || promised(word) != chosen)
-            .map(|(identity, _)| PLACES[identity])
-            .collect();
-        let text = format!(
-            "propose {} a{} b{} c{} to {}",
-            chosen.map_or(6, |(id, _)| id),
-            ids[0],
-            ids[1],
-            ids[2],
-            lacking.join(",")
-        );
-        text.trim_end().to_owned()
+        format_proposal(promise, &self.founders_to_ask(promise))
     }
+
+    /// Returns the names of the peers that answer with a disk of `promise`, but don't hold the promise.
+    fn founders_to_ask(&self, promise: Promise) -> Vec<&'static str> {
+        let founders = self.others.into_iter().filter(|&(node, _)| self.disk(node) == Some(promise.disks[node]));
+        founders.filter(|&(_, word)| promise_of(word) != Some(promise)).map(|(node, _)| NAMES[node]).collect()
+    }
+
+    fn member_list(&self, (node, word): Answer<'_>) -> Vec<Member> {
+        let voter = |name: &'static str, disk: u64| Member { name, disk, is_voter: true };
+        match word {
+            "m7" | "m7*" | "m7>" => vec![voter("a", 1), voter("b", 2), voter("c", 3)],
+            "m7-" => vec![voter("a", 1), voter("b", 2), voter("c", 103)],
+            "m7l*" => vec![voter("a", 1), voter("b", 2), Member { name: "c", disk: self.own_disk(), is_voter: false }],
+            "m7-wrong" => vec![voter("z", self.own_disk())],
+            "m5" | "m5*" => vec![voter(NAMES[node], FIRST_DISKS[node])],
+            _ => Vec::new(),
+        }
+    }
+
+    fn has_answer(&self, expected: &str) -> bool {
+        self.others.into_iter().any(|(_, word)| word == expected)
+    }
+
+    fn own_disk(&self) -> u64 {
+        disk_of(self.me, self.held)
+    }
+
+    /// Returns the disk that `node` has now, or `None` if it doesn't answer.
+    fn disk(&self, node: usize) -> Option<u64> {
+        if node == self.me {
+            return Some(self.own_disk());
+        }
+        let (_, word) = self.others.into_iter().find(|&(other, _)| other == node)?;
+        (word != NO_ANSWER).then(|| disk_of(node, word))
+    }
+
+    /// Returns the disk of each node, if all nodes answer.
+    fn all_disks(&self) -> Option<[u64; 3]> {
+        Some([self.disk(0)?, self.disk(1)?, self.disk(2)?])
+    }
+
+    /// Returns true if the node with the name of `member` answers with another disk.
+    fn has_other_disk(&self, member: &Member) -> bool {
+        let node = NAMES.iter().position(|name| *name == member.name);
+        node.and_then(|node| self.disk(node)).is_some_and(|disk| disk != member.disk)
+    }
+}
+
+fn disk_of(node: usize, word: &str) -> u64 {
+    if word.ends_with('\'') { NEW_DISKS[node] } else { FIRST_DISKS[node] }
+}
+
+fn promise_of(word: &str) -> Option<Promise> {
+    match word.trim_end_matches('\'') {
+        "L" => Some(Promise { cluster: 7, disks: FIRST_DISKS }),
+        "K" => Some(Promise { cluster: 8, disks: FIRST_DISKS }),
+        "M" => Some(Promise { cluster: 9, disks: DISKS_AFTER_LOSS_OF_C }),
+        _ => None,
+    }
+}
+
+fn cluster_of(word: &str) -> Option<u8> {
+    word.strip_prefix('m').and_then(|rest| rest.as_bytes().first()).map(|digit| digit - b'0')
+}
+
+fn known_leader((node, word): Answer<'_>) -> Option<usize> {
+    match word {
+        "m7>" => Some(0),
+        "m7*" | "m7-" | "m7l*" | "m5*" => Some(node),
+        _ => None,
+    }
+}
+
+fn is_leader((node, word): Answer<'_>) -> bool {
+    known_leader((node, word)) == Some(node)
+}
+
+fn has_lost_quorum(members: &[Member], is_gone: impl Fn(&Member) -> bool) -> bool {
+    let voters = members.iter().filter(|member| member.is_voter).count();
+    let gone = members.iter().filter(|&member| member.is_voter && is_gone(member)).count();
+    voters > 0 && gone * 2 >= voters
+}
+
+fn format_proposal(promise: Promise, to: &[&str]) -> String {
+    let Promise { cluster, disks: [a, b, c] } = promise;
+    format!("propose {cluster} a{a} b{b} c{c} to {}", to.join(",")).trim_end().to_owned()
 }

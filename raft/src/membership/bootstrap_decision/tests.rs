@@ -197,7 +197,7 @@ fn check(mode: &str, me: &str, held: &str, theirs: [&str; 2]) {
     let at = NAMES.iter().position(|name| *name == me).unwrap();
     let mut others = (0..NAMES.len()).filter(|identity| *identity != at).zip(theirs);
     let others = [others.next().unwrap(), others.next().unwrap()];
-    let expected = super::oracle::World { mode, me: at, held, others }.verdict();
+    let expected = super::oracle::World { mode, me: at, held, others }.expected_action();
     assert_eq!(words(&action).0, expected, "{mode} {me} {held} | {theirs:?}: {action:?}");
     let all_answered = !theirs.contains(&"-");
     let a_member = theirs.iter().any(|word| word.starts_with('m'));

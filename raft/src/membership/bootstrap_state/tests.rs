@@ -80,21 +80,21 @@ fn makes_one_matching_promise() {
         (list(7, &[("a", 9), ("b", 2)]), "is the disk 0000000000000001"),
     ];
     for (requested, part) in unfit {
-        let (reason, held) = refusal_text(state.answer(&peers, &requested));
+        let (reason, held) = refusal_text(state.answer_promise(&peers, &requested));
         assert!(reason.contains(part) && held.is_none(), "{requested}: {reason}");
     }
     for mode in [BootstrapMode::Never, BootstrapMode::Solo] {
-        assert!(refusal_text(state.answer(&identity(mode), &good)).0.contains("--bootstrap=peers"));
+        assert!(refusal_text(state.answer_promise(&identity(mode), &good)).0.contains("--bootstrap=peers"));
     }
     assert_eq!(state.peer_state(), PeerState::Empty);
-    assert_eq!(state.answer(&peers, &good), PromiseAnswer::Promised);
-    assert_eq!(state.answer(&peers, &good), PromiseAnswer::Promised);
+    assert_eq!(state.answer_promise(&peers, &good), PromiseAnswer::Promised);
+    assert_eq!(state.answer_promise(&peers, &good), PromiseAnswer::Promised);
     assert_eq!(state.peer_state(), PeerState::Promised(good.clone()));
-    let (reason, held) = refusal_text(state.answer(&peers, &list(8, &[("a", 1), ("b", 2)])));
+    let (reason, held) = refusal_text(state.answer_promise(&peers, &list(8, &[("a", 1), ("b", 2)])));
     assert!(reason.contains("has promised") && held == Some(good.clone()), "{reason}");
 
     assert_eq!(state.adopt(&state.state(), 7).unwrap(), Update::Written);
-    assert!(refusal_text(state.answer(&peers, &good)).0.contains("member of cluster"));
+    assert!(refusal_text(state.answer_promise(&peers, &good)).0.contains("member of cluster"));
     let PeerState::Member { cluster_id: 7, members, leader: None } = state.peer_state() else { panic!() };
     assert_eq!(members.len(), 2);
     state.finish_bootstrap().unwrap();
@@ -108,14 +108,14 @@ fn ignores_actions_based_on_an_outdated_state() {
     let peers = identity(BootstrapMode::Peers);
     let (first, second) = (list(7, &[("a", 1), ("b", 2)]), list(8, &[("a", 1), ("b", 3)]));
     let seen = state.state();
-    assert_eq!(state.answer(&peers, &first), PromiseAnswer::Promised);
-    assert_eq!(state.promise(&seen, &second).unwrap(), Update::Outdated);
+    assert_eq!(state.answer_promise(&peers, &first), PromiseAnswer::Promised);
+    assert_eq!(state.make_promise(&seen, &second).unwrap(), Update::Outdated);
     assert_eq!(state.adopt(&seen, 9).unwrap(), Update::Outdated);
     let promised = state.state();
     assert_eq!(state.drop_promise(&promised).unwrap(), Update::Written);
     assert_eq!(state.adopt(&promised, 7).unwrap(), Update::Outdated);
     assert_eq!(state.drop_promise(&promised).unwrap(), Update::Outdated);
-    assert_eq!(state.answer(&peers, &second), PromiseAnswer::Promised);
+    assert_eq!(state.answer_promise(&peers, &second), PromiseAnswer::Promised);
     // The promise of a disk without a cluster stays.
     state.finish_bootstrap().unwrap();
     assert_eq!(state.state().promise, Some(second));
@@ -128,12 +128,12 @@ fn stops_writing_after_a_failed_write() {
     watch.borrow_and_update();
     let good = list(7, &[("a", 1), ("b", 2)]);
     fails.store(true, Ordering::SeqCst);
-    assert!(refusal_text(state.answer(&identity(BootstrapMode::Peers), &good)).0.contains("EIO"));
+    assert!(refusal_text(state.answer_promise(&identity(BootstrapMode::Peers), &good)).0.contains("EIO"));
     assert!(watch.has_changed().unwrap());
     assert!(state.failure().is_some());
     fails.store(false, Ordering::SeqCst);
-    assert!(refusal_text(state.answer(&identity(BootstrapMode::Peers), &good)).0.contains("EIO"));
-    assert!(state.promise(&state.state(), &good).is_err());
+    assert!(refusal_text(state.answer_promise(&identity(BootstrapMode::Peers), &good)).0.contains("EIO"));
+    assert!(state.make_promise(&state.state(), &good).is_err());
     assert!(state.adopt(&state.state(), 7).is_err());
     assert!(state.drop_promise(&state.state()).is_err());
     assert_eq!(state.peer_state(), PeerState::Empty);

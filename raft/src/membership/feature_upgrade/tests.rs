@@ -110,7 +110,7 @@ async fn waits_for_the_oldest_member_and_never_lowers_the_level() {
     let began = Instant::now();
     while held.is_none() {
         let write = &nodes[0].inner.write;
-        let propose = async |command| write.propose_in_background(command).await;
+        let propose = async |command| write.propose_best_effort(command).await;
         held = nodes[0].inner.membership.raise_feature_level(propose).await.err();
         assert!(began.elapsed() < PATIENCE);
     }

@@ -21,7 +21,7 @@ use std::fmt::Debug;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Maximum number of sweeps of one request. Each removes a limited number of entries.
+/// Maximum number of [`Command::Sweep`]s for one request. Each removes a limited number of dead or expired entries.
 const MAX_SWEEPS: u64 = 100_000;
 /// Maximum length of a list of tenants and models in a response.
 const MAX_TENANT_MODELS: usize = 1_000;
@@ -52,7 +52,7 @@ impl AdminService {
     }
 
     /// Carries out and audits a membership change.
-    async fn change<T: Debug>(
+    async fn change_members<T: Debug>(
         &self,
         method: &str,
         request: Request<T>,
@@ -65,13 +65,14 @@ impl AdminService {
         line.finish_call(result).map(Response::new)
     }
 
+    /// Sweeps until the index has nothing more to remove, at most [`MAX_SWEEPS`] times.
     async fn sweep_all(&self, deadline: Option<Instant>) -> Result<wire::SweepResponse, Status> {
         let mut response = wire::SweepResponse::default();
         while response.sweeps < MAX_SWEEPS {
-            let done = self.propose(Command::Sweep, deadline).await?;
+            let committed = self.propose(Command::Sweep, deadline).await?;
             response.sweeps += 1;
-            response.entries_removed += done.reply.removed;
-            if !done.reply.wants_sweep {
+            response.entries_removed += committed.reply.removed;
+            if !committed.reply.wants_sweep {
                 break;
             }
         }
@@ -88,8 +89,8 @@ impl AdminService {
             return Err(Status::invalid_argument(format!("the document is over {} bytes", policy::MAX_BYTES)));
         }
         let set = policy::decode(document.as_bytes()).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let done = self.propose(Command::SetPolicy(set), deadline).await?;
-        Ok(wire::SetPolicyResponse { index: done.index })
+        let committed = self.propose(Command::SetPolicy(set), deadline).await?;
+        Ok(wire::SetPolicyResponse { index: committed.index })
     }
 
     async fn commit_template(
@@ -99,16 +100,16 @@ impl AdminService {
     ) -> Result<wire::ChangeTemplateResponse, Status> {
         change.check().map_err(|error| Status::invalid_argument(error.to_string()))?;
         let id = change.id.clone();
-        let is_set = change.text.is_some();
+        let is_deletion = change.text.is_none();
         let revision = || self.node.view().template(&id).map(|template| template.revision);
-        let old = revision();
+        let old_revision = revision();
         self.propose(Command::ChangeTemplate(change), deadline).await?;
-        let new = revision();
+        let new_revision = revision();
         // The index ignores a valid template only if it has no room for it.
-        if is_set && new.is_none() {
+        if !is_deletion && new_revision.is_none() {
             return Err(Status::resource_exhausted(format!("the cluster already has {MAX_TEMPLATES} templates")));
         }
-        Ok(wire::ChangeTemplateResponse { revision: new.unwrap_or(0), changed: new != old })
+        Ok(wire::ChangeTemplateResponse { revision: new_revision.unwrap_or(0), changed: new_revision != old_revision })
     }
 }
 
@@ -118,10 +119,10 @@ fn tenant_models(replicas: impl Iterator<Item = prefixd_index::engine::ReplicaId
     distinct.into_iter().take(MAX_TENANT_MODELS).map(|(tenant, model)| wire::TenantModel { tenant, model }).collect()
 }
 
-/// Lists the tenants and models in the index, followed by those that have only replicas outside the index.
-fn all_tenant_models(view: &View, outside_index: &[wire::ListedReplica]) -> Vec<wire::TenantModel> {
+/// Lists the tenants and models in the index, followed by those that have only replicas `without_events`.
+fn all_tenant_models(view: &View, without_events: &[wire::ListedReplica]) -> Vec<wire::TenantModel> {
     let mut pairs = tenant_models(view.replicas().into_iter().map(|replica| replica.id));
-    for pair in outside_index.iter().filter_map(|replica| replica.of.as_ref()) {
+    for pair in without_events.iter().filter_map(|replica| replica.of.as_ref()) {
         if pairs.len() < MAX_TENANT_MODELS && !pairs.contains(pair) {
             pairs.push(pair.clone());
         }
@@ -139,12 +140,12 @@ impl Admin for AdminService {
     }
 
     async fn digest(&self, request: Request<wire::DigestRequest>) -> Result<Response<wire::DigestResponse>, Status> {
-        let asked = request.into_inner().index.filter(|index| *index != 0);
-        let (index, digest) = self.node.digest(asked).ok_or_else(|| {
+        let requested = request.into_inner().index.filter(|index| *index != 0);
+        let (index, digest) = self.node.digest(requested).ok_or_else(|| {
             let status = self.node.status();
             Status::not_found(format!(
                 "the digest at {} is not known on this node, which has applied {}",
-                asked.unwrap_or(status.applied_index),
+                requested.unwrap_or(status.applied_index),
                 status.applied_index
             ))
         })?;
@@ -184,9 +185,9 @@ impl Admin for AdminService {
     ) -> Result<Response<wire::ListTemplatesResponse>, Status> {
         audit_with_message("ListTemplates", &request).finish("ok");
         let tenant = request.into_inner().tenant;
-        let templates = self.node.view().templates();
-        let templates = templates.iter().filter(|template| tenant.is_empty() || template.id.tenant == tenant);
-        let templates = templates.map(|template| template_to_wire(template)).collect();
+        let all = self.node.view().templates();
+        let selected = all.iter().filter(|template| tenant.is_empty() || template.id.tenant == tenant);
+        let templates = selected.map(|template| template_to_wire(template)).collect();
         Ok(Response::new(wire::ListTemplatesResponse { templates }))
     }
 
@@ -203,6 +204,8 @@ impl Admin for AdminService {
         line.finish_call(self.commit_template(change, deadline).await).map(Response::new)
     }
 
+    /// Lists the replicas of a tenant and model. Replicas that send no KV cache events aren't in the index, and are
+    /// listed separately.
     async fn list_replicas(
         &self,
         request: Request<wire::ListReplicasRequest>,
@@ -263,11 +266,11 @@ impl Admin for AdminService {
         let extension = self.node.admin_extension()?;
         let change = extension.describe_change(request.get_ref());
         let line = change.map(|detail| audit("ManageEngines", &request).with_detail(&detail));
-        let mut document = extension.manage_engines(request.into_inner()).await;
+        let mut result = extension.manage_engines(request.into_inner()).await;
         if let Some(line) = line {
-            document = line.finish_call(document);
+            result = line.finish_call(result);
         }
-        Ok(Response::new(wire::ManageEnginesResponse { document: document? }))
+        Ok(Response::new(wire::ManageEnginesResponse { document: result? }))
     }
 
     async fn read_journal(
@@ -298,28 +301,29 @@ impl Admin for AdminService {
 
     async fn add_member(&self, request: Request<wire::AddMemberRequest>) -> ChangeResult {
         let wire::AddMemberRequest { name, node_addr: addr, forwarded } = request.get_ref().clone();
-        self.change("AddMember", request, ChangeRequest::Add { name, addr }, origin(forwarded)).await
+        self.change_members("AddMember", request, ChangeRequest::Add { name, addr }, origin(forwarded)).await
     }
 
     async fn remove_member(&self, request: Request<wire::RemoveMemberRequest>) -> ChangeResult {
         let wire::RemoveMemberRequest { member, forwarded } = request.get_ref().clone();
-        self.change("RemoveMember", request, ChangeRequest::Remove(member), origin(forwarded)).await
+        self.change_members("RemoveMember", request, ChangeRequest::Remove(member), origin(forwarded)).await
     }
 
     async fn promote_member(&self, request: Request<wire::PromoteMemberRequest>) -> ChangeResult {
         let wire::PromoteMemberRequest { member, forwarded } = request.get_ref().clone();
-        self.change("PromoteMember", request, ChangeRequest::Promote(member), origin(forwarded)).await
+        self.change_members("PromoteMember", request, ChangeRequest::Promote(member), origin(forwarded)).await
     }
 
     async fn update_member(&self, request: Request<wire::UpdateMemberRequest>) -> ChangeResult {
         let wire::UpdateMemberRequest { member, node_addr: addr, forwarded } = request.get_ref().clone();
-        self.change("UpdateMember", request, ChangeRequest::UpdateAddress { member, addr }, origin(forwarded)).await
+        let change = ChangeRequest::UpdateAddress { member, addr };
+        self.change_members("UpdateMember", request, change, origin(forwarded)).await
     }
 
     async fn transfer_leader(&self, request: Request<wire::TransferLeaderRequest>) -> ChangeResult {
         let wire::TransferLeaderRequest { to, forwarded } = request.get_ref().clone();
         let to = Some(to).filter(|to| !to.is_empty());
-        self.change("TransferLeader", request, ChangeRequest::TransferLeader(to), origin(forwarded)).await
+        self.change_members("TransferLeader", request, ChangeRequest::TransferLeader(to), origin(forwarded)).await
     }
 
     async fn restore(

@@ -57,7 +57,7 @@ impl Node {
         if let Some(cluster_id) = cluster_id {
             findings.extend(split_finding(cluster_id, &self.inner.membership.listed_peer_views()));
         }
-        if let Some(source) = self.inner.findings.get() {
+        if let Some(source) = self.inner.finding_source.get() {
             findings.extend(source());
         }
         findings.extend(online::finding(&self.inner.context));

@@ -8,14 +8,14 @@ use std::collections::VecDeque;
 /// The requests of one append stream whose entries may not be applied yet.
 #[derive(Default)]
 pub(super) struct ApplyBacklog {
-    requests: VecDeque<Received>,
+    requests: VecDeque<ReceivedRequest>,
     /// Total size of the entries of `requests`.
     bytes: usize,
     /// The leader's commit index in the latest request.
     commit_index: u64,
 }
 
-struct Received {
+struct ReceivedRequest {
     last_index: u64,
     bytes: usize,
 }
@@ -26,7 +26,7 @@ impl ApplyBacklog {
         self.commit_index = request.commit.map_or(0, |commit| commit.index);
         if let Some(last) = request.entries.last() {
             let bytes = request.entries.iter().map(|entry| entry.body.len()).sum();
-            self.requests.push_back(Received { last_index: last.index, bytes });
+            self.requests.push_back(ReceivedRequest { last_index: last.index, bytes });
             self.bytes += bytes;
         }
     }
@@ -54,12 +54,17 @@ impl ApplyBacklog {
 mod tests {
     use super::*;
 
+    /// Ten requests of 100 bytes each, with the log indexes 1 to 10.
+    fn committed_up_to(commit_index: u64) -> ApplyBacklog {
+        let requests = (1..=10).map(|last_index| ReceivedRequest { last_index, bytes: 100 }).collect();
+        ApplyBacklog { requests, bytes: 1_000, commit_index }
+    }
+
     #[test]
     fn a_follower_waits_only_for_committed_entries_above_the_limit() {
-        for (commit_index, applied_index, expected) in [(10, 0, 7), (4, 0, 4), (10, 9, 9)] {
-            let requests = (1..=10).map(|last_index| Received { last_index, bytes: 100 }).collect();
-            let mut backlog = ApplyBacklog { requests, bytes: 1_000, commit_index };
-            assert_eq!(backlog.trim(applied_index, 300), expected);
-        }
+        let max_bytes = 300;
+        assert_eq!(committed_up_to(10).trim(0, max_bytes), 7, "three requests fit the limit");
+        assert_eq!(committed_up_to(4).trim(0, max_bytes), 4, "uncommitted requests stay");
+        assert_eq!(committed_up_to(10).trim(9, max_bytes), 9, "applied requests don't count");
     }
 }

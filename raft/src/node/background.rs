@@ -1,5 +1,5 @@
-//! Starts the background tasks of a node. The tasks in this file poll the peers, store the history of their disks, and
-//! update the node's health.
+//! Starts the background tasks of a node. The tasks in this file poll the peers, update the node's health, and maintain
+//! the [disk history](crate::transport::disk_history), which detects outdated copies of a member's disk.
 
 use crate::context::Context;
 use crate::disk::{directory_monitor, leader_handoff, log_recovery, space_monitor};
@@ -25,10 +25,10 @@ use tokio::time::Instant;
 
 /// Interval at which each task checks what is due.
 const TICK: Duration = Duration::from_millis(100);
-/// Interval at which the record of the peers' disks is stored if only positions have changed.
+/// Interval at which the disk history is stored, unless a member has restarted.
 const DISK_HISTORY_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval at which a full index is logged.
-const FULL_INDEX_INTERVAL: Duration = Duration::from_secs(300);
+const FULL_WARNING_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Starts all background tasks. They run until the node stops.
 pub(crate) fn start(inner: &Arc<Inner>) {
@@ -65,18 +65,20 @@ async fn poll_peers(context: Arc<Context>) {
     let mut ticker = Ticker::new(POLL_INTERVAL, &context.stopping);
     while ticker.tick().await {
         // In a task of its own, so that an unreachable peer does not delay the next round.
-        let context = context.clone();
-        tokio::spawn(async move {
-            let addrs: Vec<String> = context.peer_addrs().into_values().collect();
-            let mut poll = std::pin::pin!(context.peer_statuses.poll(addrs.clone()));
-            let is_late = tokio::time::timeout(POLL_INTERVAL, &mut poll).await.is_err();
-            update_disk_history(&context, &addrs);
-            context.record_running_peers();
-            if is_late {
-                // A later round uses the late answers.
-                context.stopping.run_until_cancelled(poll).await;
-            }
-        });
+        tokio::spawn(poll_peers_once(context.clone()));
+    }
+}
+
+/// Asks all peers for their status, and processes the answers that arrive within [`POLL_INTERVAL`].
+async fn poll_peers_once(context: Arc<Context>) {
+    let addrs: Vec<String> = context.peer_addrs().into_values().collect();
+    let mut poll = std::pin::pin!(context.peer_statuses.poll(addrs.clone()));
+    let is_late = tokio::time::timeout(POLL_INTERVAL, &mut poll).await.is_err();
+    update_disk_history(&context, &addrs);
+    context.record_running_peers();
+    if is_late {
+        // A later round uses the late answers.
+        context.stopping.run_until_cancelled(poll).await;
     }
 }
 
@@ -93,7 +95,7 @@ fn update_disk_history(context: &Context, addrs: &[String]) {
         }
         context.disk_history.merge(&status.disk_records);
         if !status.disk_rejection.is_empty() {
-            context.fail(context.reject_disk(&status.node_name, &status.disk_rejection).to_string());
+            context.fail(context.record_disk_rejection(&status.node_name, &status.disk_rejection).to_string());
         }
     }
 }
@@ -101,27 +103,32 @@ fn update_disk_history(context: &Context, addrs: &[String]) {
 /// Stores the history of the members' disks. A restart of a peer is rare, and is stored at once. Other changes are
 /// stored every [`DISK_HISTORY_INTERVAL`].
 async fn store_disk_history(context: Arc<Context>) {
-    let starts = |disks: &[PeerDisk]| -> Vec<_> { disks.iter().map(|disk| (disk.node_id, disk.start_id)).collect() };
-    let mut attempted = context.disk_history.disks();
-    let mut attempted_at = Instant::now();
+    let mut last_attempt = context.disk_history.disks();
+    let mut last_attempt_at = Instant::now();
     let mut ticker = Ticker::new(POLL_INTERVAL, &context.stopping);
     while ticker.tick().await {
         let Some((me, _)) = context.raft() else { continue };
         let disks = context.disk_history.disks();
-        let is_due = attempted_at.elapsed() >= DISK_HISTORY_INTERVAL && disks != attempted;
-        let has_restart = starts(&disks) != starts(&attempted);
+        let is_due = last_attempt_at.elapsed() >= DISK_HISTORY_INTERVAL && disks != last_attempt;
+        let has_restart = !have_same_starts(&disks, &last_attempt);
         if !is_due && !has_restart {
             continue;
         }
         let path = peer_disks_path(&context.config.data_dir);
-        let known = PeerDisks { cluster_id: me.cluster_id, disks: disks.clone() };
+        let history = PeerDisks { cluster_id: me.cluster_id, disks: disks.clone() };
         // The peers keep the same history, so a failed write is repeated only after the next change.
-        if let Err(error) = blocking(move || known.write(&path).map_err(io::Error::other)).await {
+        if let Err(error) = blocking(move || history.write(&path).map_err(io::Error::other)).await {
             tracing::debug!(%error, "the record of the peers' disks can't be stored");
         }
-        attempted = disks;
-        attempted_at = Instant::now();
+        last_attempt = disks;
+        last_attempt_at = Instant::now();
     }
+}
+
+/// True if both histories list the same disks, and no member has restarted in between.
+fn have_same_starts(new: &[PeerDisk], old: &[PeerDisk]) -> bool {
+    let start = |disk: &PeerDisk| (disk.node_id, disk.start_id);
+    new.iter().map(start).eq(old.iter().map(start))
 }
 
 /// Stops Raft once the node has given up its disk, including an instance that was still starting at that time.
@@ -137,13 +144,13 @@ async fn stop_raft_without_disk(context: Arc<Context>) {
     }
 }
 
-/// Logs a full index, at most once in [`FULL_INDEX_INTERVAL`].
+/// Logs a full index, at most once in [`FULL_WARNING_INTERVAL`].
 async fn warn_while_index_is_full(context: Arc<Context>) {
     let mut ticker = Ticker::new(TICK, &context.stopping);
     while ticker.tick().await {
         if let Some(finding) = index_cap::finding(&context) {
             tracing::warn!("{finding}");
-            context.stopping.run_until_cancelled(tokio::time::sleep(FULL_INDEX_INTERVAL)).await;
+            context.stopping.run_until_cancelled(tokio::time::sleep(FULL_WARNING_INTERVAL)).await;
         }
     }
 }
@@ -166,7 +173,7 @@ async fn watch_raft(inner: Arc<Inner>) {
             if context.dialer.address_book.update(&current_members(&metrics)) {
                 tracing::info!("the address of a member has changed");
             }
-            record_leader(&inner, &metrics);
+            update_leadership(&inner, &metrics);
             update_feature_level(context, &me);
         }
         context.update_progress(inner.disk_latency());
@@ -176,8 +183,9 @@ async fn watch_raft(inner: Arc<Inner>) {
     }
 }
 
-/// Records a change of the leader. Only the leader counts evictions, so that the nodes' metrics can be summed.
-fn record_leader(inner: &Inner, metrics: &RaftMetrics<TypeConfig>) {
+/// Counts and logs a new leader. Enables the eviction counters only on the leader, so that they can be summed over
+/// all nodes.
+fn update_leadership(inner: &Inner, metrics: &RaftMetrics<TypeConfig>) {
     let context = &inner.context;
     let is_leader = metrics.state == ServerState::Leader;
     if let Some(id) = metrics.current_leader

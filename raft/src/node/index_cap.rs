@@ -22,11 +22,12 @@ use std::time::Duration;
 
 /// How the flags and the log encode the absence of a limit. A computed cap is therefore at least 1.
 const NO_LIMIT: u64 = 0;
-/// New weights are proposed once a tenant's estimated size is off by 1/32 of an equal share of the memory.
+/// New weights are proposed once a tenant's estimated size is off by 1/32 of an *equal share*, which is the memory
+/// limit divided by the number of tenants.
 const WEIGHT_TOLERANCE_DIVISOR: u64 = 32;
-/// The target of the cap is 1/100 below what fits. A new cap is proposed once the cap is off its target by 1/100.
+/// The cap aims 1% below the number of entries that fit, and is left unchanged while it is within 1% of that target.
 const CAP_TOLERANCE_DIVISOR: u64 = 100;
-/// Time after an eviction by the cap for which the index counts as full.
+/// The index is reported as full for this long after the cap has evicted an entry.
 const FULL_FOR: Duration = Duration::from_secs(300);
 
 /// Proposes the weights and the cluster's parameters, if they are outdated. The parameters are the cap, the memory
@@ -36,25 +37,25 @@ pub(super) async fn propose_parameters(context: &Context, write: &WritePath, sum
     let max_bytes = lowest_max_bytes(context, current);
     let status = context.state.published.view.load().status();
     let weights_matter = is_half_full(&status, max_bytes) || summary.has_weights;
-    let fitting = if weights_matter && current.feature_level >= shares::FEATURE_LEVEL {
+    let memory_cap = if weights_matter && current.feature_level >= shares::FEATURE_LEVEL {
         // Fails only if the apply thread has ended, which fails the whole node.
         let Ok(mut measured) = context.state.measure().await else { return };
         // The cap can't take anything from a tenant that has only stats or registrations.
         measured.tenants.retain(|tenant| tenant.entries > 0);
         measured.tenants.sort_unstable_by_key(|tenant| Reverse(tenant.bytes));
         if let Some(weights) = new_weights(max_bytes, &measured) {
-            write.propose_in_background(Command::SetEntryWeights(weights)).await;
+            write.propose_best_effort(Command::SetEntryWeights(weights)).await;
         }
-        fitting_entries(max_bytes, current.max_entries, &measured.status, &measured.tenants)
+        cap_for_memory(max_bytes, current.max_entries, &measured.status, &measured.tenants)
     } else {
-        fitting_entries(max_bytes, current.max_entries, &status, &[])
+        cap_for_memory(max_bytes, current.max_entries, &status, &[])
     };
     let own = &context.config.meta;
-    let max_entries = lower_limit(own.max_entries, fitting);
+    let max_entries = lower_limit(own.max_entries, memory_cap);
     let wanted = ClusterMeta { feature_level: current.feature_level, max_entries, max_bytes, ..own.clone() };
     // A state without any parameters reads as the defaults: propose them until they are in the log.
     if wanted != *current || !summary.meta_was_set {
-        write.propose_in_background(Command::ClusterMeta(wanted)).await;
+        write.propose_best_effort(Command::ClusterMeta(wanted)).await;
     }
 }
 
@@ -114,24 +115,24 @@ fn new_weights(max_bytes: u64, measured: &Measurement) -> Option<EntryWeights> {
 
 /// Returns the cap for a memory limit of `max_bytes`, or the `current` cap if that is close enough. `tenants` must be
 /// sorted by descending size. If it is empty, all entries count as equally large.
-fn fitting_entries(max_bytes: u64, current: u64, index: &IndexStatus, tenants: &[TenantMemory]) -> u64 {
-    let entries = index.totals.entries + index.totals.dead_entries;
+fn cap_for_memory(max_bytes: u64, current: u64, status: &IndexStatus, tenants: &[TenantMemory]) -> u64 {
+    let entries = status.totals.entries + status.totals.dead_entries;
     if max_bytes == NO_LIMIT {
         return NO_LIMIT;
     }
-    if !is_half_full(index, max_bytes) {
-        // The index is too small for a good measurement. Assume the usual size, but leave room to double.
+    if !is_half_full(status, max_bytes) {
+        // The index is too small for a good measurement. Assume a typical entry size, but let the index double.
         // Rounding up keeps the cap from changing with every entry.
         return (max_bytes / USUAL_ENTRY_BYTES).max((2 * entries).next_power_of_two());
     }
-    if index.bytes > max_bytes && tenants.len() > 1 {
+    if status.bytes > max_bytes && tenants.len() > 1 {
         // The largest tenants lose entries, so the size of their entries matters, not the average.
-        let excess_bytes = index.bytes - max_bytes + max_bytes / CAP_TOLERANCE_DIVISOR;
+        let excess_bytes = status.bytes - max_bytes + max_bytes / CAP_TOLERANCE_DIVISOR;
         return entries.saturating_sub(entries_to_evict(excess_bytes, tenants)).max(1);
     }
-    let fitting = (entries as f64 * max_bytes as f64 / index.bytes as f64) as u64;
+    let fitting = (entries as f64 * max_bytes as f64 / status.bytes as f64) as u64;
     let mut wanted = (fitting - fitting / CAP_TOLERANCE_DIVISOR).max(1);
-    if index.bytes <= max_bytes {
+    if status.bytes <= max_bytes {
         // An index that fits loses no entries.
         wanted = wanted.max(entries);
     }
@@ -163,9 +164,15 @@ mod tests {
     use super::*;
     use prefixd_index::Totals;
 
-    fn fitting(current: u64, entries: u64, bytes: u64) -> u64 {
+    const MAX_BYTES: u64 = 3_200_000;
+
+    fn next_cap(current: u64, status: IndexStatus) -> u64 {
+        cap_for_memory(MAX_BYTES, current, &status, &[])
+    }
+
+    fn index_with(entries: u64, bytes: u64) -> IndexStatus {
         let totals = Totals { entries, ..Totals::default() };
-        fitting_entries(3_200_000, current, &IndexStatus { totals, bytes, ..IndexStatus::default() }, &[])
+        IndexStatus { totals, bytes, ..IndexStatus::default() }
     }
 
     fn tenants() -> Vec<TenantMemory> {
@@ -183,19 +190,21 @@ mod tests {
     fn weights_are_proposed_once_and_withdrawn_when_there_is_room() {
         let status = IndexStatus { bytes: 3_003_000, ..IndexStatus::default() };
         let mut measured = Measurement { status, tenants: tenants(), weights: EntryWeights::default() };
-        measured.weights = new_weights(3_200_000, &measured).expect("the index is full");
-        let bytes = ["long names", "ordinary", "new"].map(|tenant| measured.weights.of(tenant) / WEIGHT_PER_BYTE);
-        assert_eq!(bytes, [2_000, 25, USUAL_ENTRY_BYTES]);
-        assert_eq!(new_weights(3_200_000, &measured), None);
-        assert_eq!(new_weights(32_000_000, &measured), Some(EntryWeights::default()));
+        measured.weights = new_weights(MAX_BYTES, &measured).expect("the index is full");
+        assert_eq!(measured.weights.of("long names") / WEIGHT_PER_BYTE, 2_000);
+        assert_eq!(measured.weights.of("ordinary") / WEIGHT_PER_BYTE, 25);
+        assert_eq!(measured.weights.of("new") / WEIGHT_PER_BYTE, USUAL_ENTRY_BYTES);
+        assert_eq!(new_weights(MAX_BYTES, &measured), None);
+        assert_eq!(new_weights(10 * MAX_BYTES, &measured), Some(EntryWeights::default()));
     }
 
     #[test]
     fn the_cap_follows_the_bytes_of_an_entry() {
-        assert_eq!([fitting(0, 0, 0), fitting(0, 10, 5_000)], [100_000; 2], "too small to measure");
-        assert!(fitting(100_000, 100_000, 100_000) >= 200_000, "entries that many replicas share");
-        assert_eq!(fitting(100_000, 10_000, 2_000_000), 15_840);
-        assert_eq!(fitting(15_900, 15_900, 3_180_000), 15_900, "close enough");
-        assert_eq!(fitting(15_900, 15_900, 1_700_000), 29_630);
+        assert_eq!(next_cap(NO_LIMIT, index_with(0, 0)), 100_000, "empty");
+        assert_eq!(next_cap(NO_LIMIT, index_with(10, 5_000)), 100_000, "too small to measure");
+        assert_eq!(next_cap(100_000, index_with(100_000, 100_000)), 262_144, "small entries have room to double");
+        assert_eq!(next_cap(100_000, index_with(10_000, 2_000_000)), 15_840, "large entries");
+        assert_eq!(next_cap(15_900, index_with(15_900, 3_180_000)), 15_900, "close enough");
+        assert_eq!(next_cap(15_900, index_with(15_900, 1_700_000)), 29_630, "entries have shrunk");
     }
 }

@@ -34,7 +34,7 @@ enum JoinClusterError {
     Task(#[from] tokio::task::JoinError),
 }
 
-/// Runs until the node stops, or was refused by the cluster.
+/// Runs until the node stops or fails, or until the cluster refuses it.
 pub(crate) async fn run(inner: Arc<Inner>) {
     let context = &inner.context;
     let bootstrapper = Bootstrapper {
@@ -65,8 +65,8 @@ async fn run_as_member(
     let bootstrapped = bootstrapper.bootstrap(rng).await?;
     start_check::check_data_directory(inner, bootstrapped.cluster_id, bootstrapped.node_id).await?;
     let raft = start_raft(inner, &bootstrapped).await?;
-    if let Some(promise) = &bootstrapped.initial_members {
-        initialize_raft(&raft, promise).await?;
+    if let Some(initial_members) = &bootstrapped.initial_members {
+        initialize_raft(&raft, initial_members).await?;
         let state = inner.membership.bootstrap_state.clone();
         let finished = tokio::task::spawn_blocking(move || state.finish_bootstrap()).await;
         finished?.map_err(BootstrapError::Disk)?;
@@ -85,15 +85,15 @@ async fn stay_voter(
     bootstrapped: &Bootstrapped,
     rng: &mut StdRng,
 ) -> Result<(), BootstrapError> {
-    let is_founder = bootstrapped.initial_members.is_some();
-    // The cluster's answer counts besides the local membership, which may be outdated.
+    let is_initial_member = bootstrapped.initial_members.is_some();
+    // The local membership may be outdated, so the role that the cluster has reported is considered too.
     let mut needs_promotion = bootstrapped.is_learner;
     loop {
         if may_rejoin(inner) {
             needs_promotion = bootstrapper.ask_to_return(bootstrapped.cluster_id).await;
         }
         let members = inner.context.metrics().map(|metrics| current_members(&metrics));
-        needs_promotion |= members.is_some_and(|members| must_join(&members, bootstrapped.node_id, is_founder));
+        needs_promotion |= members.is_some_and(|members| must_join(&members, bootstrapped.node_id, is_initial_member));
         if needs_promotion {
             match bootstrapper.become_voter(bootstrapped.cluster_id, rng).await {
                 Ok(()) => needs_promotion = false,
@@ -114,8 +114,8 @@ async fn stay_voter(
 /// True if this node was removed while it was stopped, and `--members` lists it again. A node that was removed while
 /// it ran never undoes its removal.
 fn may_rejoin(inner: &Inner) -> bool {
-    let was_never_current = inner.context.stale_ms() >= UNKNOWN_STALE_MS;
-    inner.membership.removal_reason().is_some() && was_never_current && inner.membership.is_wanted()
+    let has_never_caught_up = inner.context.stale_ms() >= UNKNOWN_STALE_MS;
+    inner.membership.removal_reason().is_some() && has_never_caught_up && inner.membership.is_wanted()
 }
 
 async fn start_raft(inner: &Inner, bootstrapped: &Bootstrapped) -> Result<Raft, JoinClusterError> {
@@ -128,8 +128,8 @@ async fn start_raft(inner: &Inner, bootstrapped: &Bootstrapped) -> Result<Raft, 
             feature_max: context.config.feature_max,
         })
     });
-    if let Some(purged) = storage.missing_snapshot {
-        storage.restore_from_peer(me, purged).await.map_err(JoinClusterError::FetchSnapshot)?;
+    if let Some(purged_up_to) = storage.missing_snapshot {
+        storage.restore_from_peer(me, purged_up_to).await.map_err(JoinClusterError::FetchSnapshot)?;
     }
     let committed = storage.log.store().state().committed.map_or(0, |pos| pos.index);
     let raft = storage.start_raft(me.clone()).await?;

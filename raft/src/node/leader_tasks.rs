@@ -1,6 +1,8 @@
 //! The periodic work of a leader: it proposes the cluster's parameters ([`ClusterMeta`]), sweeps and audits, marks
 //! engines as silent, and maintains the membership. The task runs on every node. On a follower, it only compares the
 //! node's flags with the parameters.
+//!
+//! A *sweep* removes expired and excess entries. An *audit* makes every node compare its state with the leader's.
 
 use crate::membership::feature_level::UpgradeBlocked;
 use crate::membership::raft_metrics::is_newly_elected;
@@ -47,17 +49,17 @@ pub(super) async fn run(inner: Arc<Inner>) {
         }
         let now = Instant::now();
         tasks.sweep_if_due(now, &summary, *metrics.membership_config.log_id()).await;
-        tasks.check_membership_if_due(now, &summary).await;
+        tasks.maintain_membership_if_due(now, &summary).await;
         tasks.audit_if_due(now).await;
     }
 }
 
-/// What the jobs remember from one tick to the next.
+/// The state that is kept from one tick to the next.
 struct LeaderTasks<'a> {
     node: &'a Inner,
     next_sweep: Instant,
     /// The log id of the membership at the last sweep.
-    swept_membership: Option<LogId>,
+    swept_membership_id: Option<LogId>,
     next_membership_check: Instant,
     /// The members that last kept the feature level from rising.
     upgrade_blocker: Option<UpgradeBlocked>,
@@ -73,7 +75,7 @@ impl<'a> LeaderTasks<'a> {
         Self {
             node,
             next_sweep: now + timing.sweep_interval,
-            swept_membership: None,
+            swept_membership_id: None,
             next_membership_check: now,
             upgrade_blocker: None,
             next_audit: now + timing.audit_interval,
@@ -82,33 +84,34 @@ impl<'a> LeaderTasks<'a> {
     }
 
     /// Proposes sweeps, each of which removes a limited number of entries, until one fails or no more are needed.
-    async fn sweep_if_due(&mut self, now: Instant, summary: &StateSummary, membership: Option<LogId>) {
+    async fn sweep_if_due(&mut self, now: Instant, summary: &StateSummary, membership_id: Option<LogId>) {
         // New members learn the cluster time from a sweep.
-        let is_due = now >= self.next_sweep || summary.wants_sweep || membership != self.swept_membership;
+        let is_due = now >= self.next_sweep || summary.wants_sweep || membership_id != self.swept_membership_id;
         if !is_due {
             return;
         }
         self.next_sweep = now + self.node.context.config.timing.sweep_interval;
-        self.swept_membership = membership;
+        self.swept_membership_id = membership_id;
         for _ in 0..MAX_SWEEPS_IN_A_ROW {
-            let reply = self.node.write.propose_in_background(Command::Sweep).await;
+            let reply = self.node.write.propose_best_effort(Command::Sweep).await;
             if !reply.is_some_and(|reply| reply.wants_sweep) {
                 break;
             }
         }
     }
 
-    async fn check_membership_if_due(&mut self, now: Instant, summary: &StateSummary) {
+    /// Finishes a pending change, removes stale learners, raises the feature level, and records missing addresses.
+    async fn maintain_membership_if_due(&mut self, now: Instant, summary: &StateSummary) {
         if now < self.next_membership_check {
             return;
         }
         let Inner { context, membership, write, .. } = self.node;
-        // Until a member blocks an upgrade, it is tried at every tick, so that a new cluster gets its level at once.
+        // Try to raise the feature level at every tick until a member blocks it, so that a new cluster doesn't wait.
         let may_upgrade = summary.meta.feature_level < context.config.feature_max && self.upgrade_blocker.is_none();
         self.next_membership_check = now + if may_upgrade { TICK } else { MEMBERSHIP_INTERVAL };
-        membership.finish_change().await;
+        membership.finish_joint_change().await;
         membership.remove_stale_learners().await;
-        let propose = async |command| write.propose_in_background(command).await;
+        let propose = async |command| write.propose_best_effort(command).await;
         if let Err(blocked) = membership.raise_feature_level(propose).await
             && self.upgrade_blocker.as_ref() != Some(&blocked)
         {
@@ -126,7 +129,7 @@ impl<'a> LeaderTasks<'a> {
         let Inner { context, write, .. } = self.node;
         self.next_audit = now + context.config.timing.audit_interval;
         if let Some((index, digest)) = context.state.published.latest_digest() {
-            write.propose_in_background(Command::Audit(Audit { index, digest })).await;
+            write.propose_best_effort(Command::Audit(Audit { index, digest })).await;
         }
     }
 
@@ -157,5 +160,5 @@ async fn mark_silent(write: &WritePath, engine: SilentEngine) {
         "the sidecar of this engine has been silent for --replica-timeout: the replica is not recommended until its \
          next report"
     );
-    write.propose_in_background(Command::SilenceEngine(engine)).await;
+    write.propose_best_effort(Command::SilenceEngine(engine)).await;
 }

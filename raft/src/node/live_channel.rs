@@ -1,4 +1,5 @@
-//! Carries messages between members outside the Raft log. They need no leader, and are opaque to this crate.
+//! The *live channel* carries messages between members outside the Raft log. The messages need no leader, and are
+//! opaque to this crate.
 //!
 //! | exchange | started with | answered by |
 //! |---|---|---|
@@ -54,7 +55,7 @@ impl Node {
         &self,
         source: impl Fn(Node) -> BoxFuture<'static, Option<Bytes>> + Send + Sync + 'static,
     ) {
-        _ = self.inner.activity.set(Box::new(source));
+        _ = self.inner.activity_source.set(Box::new(source));
     }
 
     /// The id of this node, and the names of the other members by id; `None` while it belongs to no cluster.
@@ -73,7 +74,7 @@ impl Node {
     pub async fn subscribe(&self, member: u64, requests: Messages) -> Result<Messages, MemberCallError> {
         let (mut client, header) = self.live_client(member, Purpose::Live)?;
         let subscribed = client.subscribe(with_header(header, requests)).await;
-        Ok(messages(subscribed.map_err(PeerError::from)?.into_inner()))
+        Ok(into_messages(subscribed.map_err(PeerError::from)?.into_inner()))
     }
 
     /// Sends a message to the responders of a member. The answer may be large.
@@ -83,7 +84,7 @@ impl Node {
     pub async fn call(&self, member: u64, message: Bytes) -> Result<Messages, MemberCallError> {
         let (mut client, header) = self.live_client(member, Purpose::Bulk)?;
         let answer = client.call(Frame { header: Some(header), message }).await;
-        Ok(messages(answer.map_err(PeerError::from)?.into_inner()))
+        Ok(into_messages(answer.map_err(PeerError::from)?.into_inner()))
     }
 
     /// Returns the answer of a member's activity source.
@@ -99,6 +100,7 @@ impl Node {
     fn live_client(&self, member: u64, purpose: Purpose) -> Result<(NodeClient<Channel>, PeerHeader), MemberCallError> {
         let context = &self.inner.context;
         let (me, _) = context.raft().ok_or_else(|| MemberCallError::NoRaft { reason: context.no_raft_reason() })?;
+        // An unknown member has an empty address, so the call fails with a `PeerError`.
         let addr = context.metrics().and_then(|metrics| context.addr_of(&metrics, member)).unwrap_or_default();
         Ok((context.dialer.node_client(&addr, purpose)?, me.header(member)))
     }
@@ -110,7 +112,7 @@ type ResponseFrames = BoxStream<'static, Result<Frame, Status>>;
 /// Serves a subscriber until this node stops. The caller must have checked the header in the first frame.
 pub(super) fn serve_subscriber(node: &Inner, requests: Streaming<Frame>) -> Result<ResponseFrames, Status> {
     let publish = node.publisher.get().ok_or_else(no_handler)?;
-    let published = publish(messages(requests)).ok_or_else(no_handler)?;
+    let published = publish(into_messages(requests)).ok_or_else(no_handler)?;
     Ok(send_until_stopping(node, published))
 }
 
@@ -122,7 +124,7 @@ pub(super) fn serve_call(node: &Inner, message: Bytes) -> Result<ResponseFrames,
 
 /// Passes a call to the activity source. The caller must have checked its header.
 pub(super) async fn serve_activity(node: Node) -> Result<Frame, Status> {
-    let source = node.inner.activity.get().ok_or_else(no_handler)?;
+    let source = node.inner.activity_source.get().ok_or_else(no_handler)?;
     source(node.clone()).await.map(frame).ok_or_else(no_handler)
 }
 
@@ -147,6 +149,6 @@ fn frame(message: Bytes) -> Frame {
 }
 
 /// Unwraps the messages of a stream, and ends at its first error.
-fn messages(frames: Streaming<Frame>) -> Messages {
+fn into_messages(frames: Streaming<Frame>) -> Messages {
     tokio_stream::StreamExt::map_while(frames, Result::ok).map(|frame| frame.message).boxed()
 }

@@ -1,5 +1,8 @@
 //! The public [`Node`]: its components, and its methods for writes, lookups and status. The files of this folder add
 //! the methods for its start, its stop and its other services.
+//!
+//! A *delta* is a change to a replica's cache, as it is logged. An *early acknowledgment* confirms a write before it is
+//! committed. A *finding* describes a problem and its fix to an operator.
 
 pub(crate) mod admin_extension;
 pub(crate) mod admin_server;
@@ -30,7 +33,7 @@ use crate::membership::state::MembershipState;
 use crate::node_status::{NodeFigures, NodeStatus};
 use crate::recovery::backup::online::Restores;
 use crate::recovery::backup::take::Backups;
-use crate::state::change_history::LatestChanges;
+use crate::state::change_history::HistoryPage;
 use crate::state::published::Published;
 use crate::write::early_acks::EarlyAck;
 use crate::write::error::{CommittedCommand, SubmitError, Unavailable};
@@ -61,7 +64,7 @@ pub struct Node {
     pub(crate) inner: Arc<Inner>,
 }
 
-/// The components of a node, each of which depends only on those above it, and the callbacks of its owner.
+/// The components of a node, each of which depends only on those above it, and the application's callbacks.
 pub(crate) struct Inner {
     pub(crate) context: Arc<Context>,
     pub(crate) membership: Arc<MembershipState>,
@@ -72,8 +75,8 @@ pub(crate) struct Inner {
     pub(crate) health: Arc<Health>,
     /// The names of the lost voters, while a recovery is requested. See [`Node::recovery_requested`].
     pub(crate) recovery_request: watch::Sender<Option<Vec<String>>>,
-    /// See [`Node::set_findings`].
-    pub(crate) findings: OnceLock<FindingSource>,
+    /// See [`Node::set_finding_source`].
+    pub(crate) finding_source: OnceLock<FindingSource>,
     /// Unset during the start, and `None` if the process has no extension. See [`Node::set_admin_extension`].
     pub(crate) admin_extension: OnceLock<Option<Weak<dyn AdminExtension>>>,
     /// See [`Node::set_publisher`].
@@ -81,7 +84,7 @@ pub(crate) struct Inner {
     /// See [`Node::add_responder`].
     pub(crate) responders: parking_lot::Mutex<Vec<Responder>>,
     /// See [`Node::set_activity_source`].
-    pub(crate) activity: OnceLock<ActivitySource>,
+    pub(crate) activity_source: OnceLock<ActivitySource>,
     /// Earliest time for the next page of any listing. See [`Node::list`].
     pub(crate) next_page_at: tokio::sync::Mutex<Instant>,
 }
@@ -89,7 +92,7 @@ pub(crate) struct Inner {
 /// Answers a call of another member, or returns `None` for an unknown call.
 pub(crate) type Responder = Box<dyn Fn(Bytes) -> Option<BoxStream<'static, Bytes>> + Send + Sync>;
 
-/// Encodes the activity of a node.
+/// Encodes the recent traffic of a node, or returns `None` to refuse the call.
 pub(crate) type ActivitySource = Box<dyn Fn(Node) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
 
 /// Maps a subscriber's messages to this node's messages, or returns `None` to refuse the subscriber.
@@ -99,15 +102,15 @@ pub(crate) type Publisher = Box<dyn Fn(BoxStream<'static, Bytes>) -> Option<BoxS
 pub(crate) type FindingSource = Box<dyn Fn() -> Vec<Finding> + Send + Sync>;
 
 impl Node {
-    /// Sets the part of the process that answers further admin calls; `None` if there is none. Only the first call has
-    /// an effect.
+    /// Sets the handler of the admin calls that this crate doesn't implement, or declares with `None` that there is no
+    /// handler. Only the first call has an effect.
     pub fn set_admin_extension(&self, extension: Option<Weak<dyn AdminExtension>>) {
         _ = self.inner.admin_extension.set(extension);
     }
 
-    /// Sets the source of further findings in the status. Only the first call has an effect.
-    pub fn set_findings(&self, source: impl Fn() -> Vec<Finding> + Send + Sync + 'static) {
-        _ = self.inner.findings.set(Box::new(source));
+    /// Sets a function that adds findings to the node's status. Only the first call has an effect.
+    pub fn set_finding_source(&self, source: impl Fn() -> Vec<Finding> + Send + Sync + 'static) {
+        _ = self.inner.finding_source.set(Box::new(source));
     }
 
     /// Replaces [`NodeConfig::members`](crate::config::NodeConfig::members).
@@ -116,7 +119,7 @@ impl Node {
     }
 
     /// Returns the [start ids](NodeStatus::start_id) of the peers that are ready.
-    pub fn ready_peers(&self) -> BTreeSet<u64> {
+    pub fn ready_peer_start_ids(&self) -> BTreeSet<u64> {
         let context = &self.inner.context;
         let peers = context.peer_addrs().into_values().filter_map(|addr| context.peer_statuses.recent(&addr));
         peers.filter(|peer| peer.status.ready).map(|peer| peer.status.start_id).collect()
@@ -150,7 +153,7 @@ impl Node {
         deltas: Vec<Delta>,
         timeline: Option<&Timeline>,
     ) -> impl Future<Output = Result<u64, SubmitError>> + Send + 'static + use<> {
-        let submitted = match self.check_membership() {
+        let submitted = match self.check_not_removed() {
             Err(error) => Err(error),
             Ok(()) if self.is_stopping() => Err(Unavailable::Stopping.into()),
             Ok(()) => self.inner.write.submit(deltas, timeline),
@@ -168,7 +171,7 @@ impl Node {
         if self.inner.membership.removal_reason().is_some() {
             return Err(deltas);
         }
-        // A stop waits for this lock, so its drain finds every write that was accepted before.
+        // `Node::stop` takes this lock before it drains the queues, so it can't miss a write that is accepted here.
         let _accepting = self.inner.write.acknowledging_early.read();
         if self.is_stopping() {
             return Err(deltas);
@@ -201,7 +204,7 @@ impl Node {
     /// # Errors
     /// The command was refused, or not committed in time. In the second case it may still be applied.
     pub async fn propose(&self, command: Command) -> Result<u64, SubmitError> {
-        self.check_membership()?;
+        self.check_not_removed()?;
         let dispatcher = &self.inner.write.dispatcher;
         // Subscribe before the check, so that a refusal that begins in between is not missed.
         let refused = dispatcher.next_refusal();
@@ -220,12 +223,12 @@ impl Node {
         command: Command,
         deadline: Option<Instant>,
     ) -> Result<CommittedCommand, SubmitError> {
-        self.check_membership()?;
+        self.check_not_removed()?;
         self.inner.write.propose(command, deadline).await
     }
 
     /// Rejects a write if this node was removed from its cluster.
-    fn check_membership(&self) -> Result<(), SubmitError> {
+    fn check_not_removed(&self) -> Result<(), SubmitError> {
         match self.inner.membership.removal_reason() {
             Some(reason) => Err(Unavailable::NotReplicating { status: reason }.into()),
             None => Ok(()),
@@ -238,7 +241,7 @@ impl Node {
         self.published().view.load_full()
     }
 
-    /// Explains how this node answers a lookup. Blocks the thread for up to some 100 ms if thousands of replicas match.
+    /// Explains how this node answers a lookup. Blocks for up to about 100 ms if thousands of replicas match.
     pub fn explain(&self, lookup: &LookupRouteRequest) -> ExplainRouteResponse {
         let config = &self.inner.context.config;
         let request = lookups::request(lookup, config.max_token_ids);
@@ -250,12 +253,12 @@ impl Node {
         self.published().now_us()
     }
 
-    /// Brings [`Node::now_us`] up to date, by having a sweep committed. After a start, the clock continues from the
-    /// last timestamp in the log, however old that is, and would jump at the next one.
+    /// Brings [`Node::now_us`] up to date by committing a [`Command::Sweep`]. After a start, the clock continues from
+    /// the last timestamp in the log, however old that is, and jumps forward when the next entry is applied.
     ///
     /// # Errors
     /// The sweep isn't applied on this node within `timeout`.
-    pub async fn set_clock(&self, timeout: Duration) -> Result<(), SubmitError> {
+    pub async fn sync_clock(&self, timeout: Duration) -> Result<(), SubmitError> {
         let deadline = Instant::now() + timeout;
         self.inner.write.propose(Command::Sweep, Some(deadline)).await?;
         Ok(())
@@ -275,8 +278,8 @@ impl Node {
         self.published().applied()
     }
 
-    /// Returns what the next `limit` log entries from `index` on have changed in the replicas' caches.
-    pub fn changes_since(&self, index: u64, limit: usize) -> LatestChanges {
+    /// Returns the changes to the replicas' caches in up to `limit` log entries, starting at log index `index`.
+    pub fn changes_since(&self, index: u64, limit: usize) -> HistoryPage {
         self.published().changes.since(index, limit)
     }
 
@@ -286,13 +289,13 @@ impl Node {
     }
 
     /// Staleness of this node: an upper bound of the milliseconds since its applied index was the leader's commit
-    /// index. [`crate::UNKNOWN_STALE_MS`] if the node hasn't been current since its start. Takes no lock.
+    /// index. [`crate::UNKNOWN_STALE_MS`] if the node hasn't caught up since its start. Takes no lock.
     pub fn stale_ms(&self) -> u64 {
         self.inner.context.stale_ms()
     }
 
-    /// Time since the last message of a leader, or on the leader, since the last acknowledgment by a quorum. Before the
-    /// first, the time since the start. A node that has contact may still be far behind: see [`Node::stale_ms`].
+    /// Time since this node last heard from a leader, or from a quorum if it is the leader. Counts from the node's
+    /// start if neither has happened. A node that has contact may still be far behind: see [`Node::stale_ms`].
     pub fn leader_silence(&self) -> Duration {
         self.inner.context.leader_silence()
     }
@@ -378,7 +381,7 @@ impl Node {
         self.inner.health.status()
     }
 
-    /// Metrics that are not in [`Node::status`].
+    /// Metrics of writes and evictions, which are not in [`Node::status`].
     pub fn figures(&self) -> NodeFigures {
         NodeFigures {
             fsync: self.inner.storage.log_callbacks.fsync.lock().clone(),

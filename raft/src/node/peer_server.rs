@@ -1,5 +1,6 @@
-//! The server side of the calls between nodes. A call between members has a header that names its cluster and its
-//! target disk. The call is *admitted* only if both match this node, and the feature levels are compatible.
+//! The server side of the calls between nodes. A call between members has a header that names its cluster and the
+//! node id of its target, which identifies a disk. The call is *admitted* only if both match this node, and the feature
+//! levels are compatible.
 
 use crate::consensus::instance::Raft;
 use crate::consensus::no_space::no_space_status;
@@ -39,7 +40,7 @@ pub(crate) fn server(node: Arc<Inner>) -> NodeServer<NodeService> {
         .max_encoding_message_size(MAX_NODE_MESSAGE_BYTES)
 }
 
-fn missing(what: &str) -> Status {
+fn invalid_field(what: &str) -> Status {
     Status::invalid_argument(format!("the request has no valid {what}"))
 }
 
@@ -51,8 +52,8 @@ impl NodeService {
     /// Checks the header of a request and returns the running Raft instance.
     fn admit(&self, header: Option<&wire::PeerHeader>) -> Result<Raft, Status> {
         let context = &self.node.context;
-        let header = header.ok_or_else(|| missing("header"))?;
-        // A node that waits to start Raft names its cluster too: the caller may have reached it by mistake.
+        let header = header.ok_or_else(|| invalid_field("header"))?;
+        // Check the cluster even before Raft runs, so that a caller learns that it has reached the wrong node.
         let running_cluster = context.identity.get().map(|me| me.cluster_id);
         let own_cluster = running_cluster.or_else(|| self.node.membership.bootstrap_state.state().cluster_id);
         if let Some(own) = own_cluster
@@ -94,8 +95,8 @@ impl NodeService {
         request: wire::AppendEntriesRequest,
     ) -> Result<(Raft, AppendEntriesRequest<TypeConfig>), Status> {
         let raft = self.admit(request.header.as_ref())?;
-        let vote_term = request.vote.as_ref().ok_or_else(|| missing("vote"))?.term;
-        let vote = vote_from_wire(request.vote).ok_or_else(|| missing("vote"))?;
+        let vote_term = request.vote.as_ref().ok_or_else(|| invalid_field("vote"))?.term;
+        let vote = vote_from_wire(request.vote).ok_or_else(|| invalid_field("vote"))?;
         if !request.entries.is_empty() {
             self.check_disk_space()?;
         }
@@ -116,12 +117,12 @@ impl NodeService {
         Ok((raft, AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }))
     }
 
-    /// Waits until the backlog of an append stream is within its limit.
-    async fn wait_for_apply(&self, stream: &Mutex<AppendStream>) {
+    /// Waits until an append stream's backlog, the entries that are received but not applied, is within its limit.
+    async fn wait_for_apply(&self, state: &Mutex<AppendState>) {
         let context = &self.node.context;
         let applied_index = context.state.published.applied_index();
         let max_bytes = context.config.limits.log_backlog_bytes();
-        let required_index = stream.lock().backlog.trim(applied_index, max_bytes);
+        let required_index = state.lock().backlog.trim(applied_index, max_bytes);
         if required_index > applied_index {
             // The wait needs a limit, because entries that Raft has rejected are never applied.
             let until = Instant::now() + call_timeout(&context.config.timing);
@@ -129,27 +130,27 @@ impl NodeService {
         }
     }
 
-    /// Fails this node if the leader's entry `theirs` has the index of the last applied entry, but another term. The
+    /// Fails this node if `leader_entry` has the index of the last applied entry, but another term. The
     /// two logs then have different histories.
-    fn fail_if_diverged(&self, theirs: Option<LogPos>) {
+    fn fail_if_diverged(&self, leader_entry: Option<LogPos>) {
         let context = &self.node.context;
         let applied = context.state.published.summary().applied;
-        if let (Some(theirs), Some(applied)) = (theirs, applied)
-            && theirs.index == applied.index
-            && theirs.term != applied.term
+        if let (Some(leader_entry), Some(applied)) = (leader_entry, applied)
+            && leader_entry.index == applied.index
+            && leader_entry.term != applied.term
         {
             context.fail(format!(
                 "the leader has log entry {} of term {}, but this node applied one of term {}: its data directory \
                  is not a copy of this cluster's log. {}",
                 applied.index,
-                theirs.term,
+                leader_entry.term,
                 applied.term,
                 RejoinHelp(&context.config.data_dir)
             ));
         }
     }
 
-    /// Rejects writes before anything is written while the disk is low on space.
+    /// Fails while the disk is low on space. Call it before anything is written.
     fn check_disk_space(&self) -> Result<(), Status> {
         let context = &self.node.context;
         match context.disk_space.problem() {
@@ -170,9 +171,11 @@ impl Node for NodeService {
     ) -> Result<Response<wire::PeerStatusResponse>, Status> {
         let context = &self.node.context;
         let caller = &request.get_ref().node_name;
+        // The request reveals the IP address of the caller, and proves that the caller is running.
         if let (Some(source), Some(addr)) = (remote_addr(request.extensions()), context.peer_addrs().get(caller)) {
             context.dialer.resolver.record_source(addr, source.ip());
-            context.running_peers.record(caller, context.peer_statuses.recent(addr).is_some(), Instant::now());
+            let has_answered = context.peer_statuses.recent(addr).is_some();
+            context.running_peers.record(caller, has_answered, Instant::now());
         }
         Ok(Response::new(self.node.health.peer_status(request.get_ref())))
     }
@@ -189,10 +192,10 @@ impl Node for NodeService {
         &self,
         request: Request<wire::AppendEntriesRequest>,
     ) -> Result<Response<wire::AppendEntriesResponse>, Status> {
-        let (raft, rpc) = self.admit_append(request.into_inner())?;
-        let leader_commit = rpc.leader_commit;
-        let result = raft.append_entries(rpc).await.map_err(raft_ended)?;
-        if !matches!(result, Err(AppendError::HigherVote(_))) {
+        let (raft, raft_request) = self.admit_append(request.into_inner())?;
+        let leader_commit = raft_request.leader_commit;
+        let result = raft.append_entries(raft_request).await.map_err(raft_ended)?;
+        if is_from_current_leader(&result) {
             self.node.context.record_leader_contact(leader_commit.map(|id| id.index()));
         }
         Ok(Response::new(append_response(result)))
@@ -212,14 +215,14 @@ impl Node for NodeService {
     async fn vote(&self, request: Request<wire::VoteRequest>) -> Result<Response<wire::VoteResponse>, Status> {
         let request = request.into_inner();
         let raft = self.admit(request.header.as_ref())?;
-        let vote = vote_from_wire(request.vote).ok_or_else(|| missing("vote"))?;
-        let rpc = VoteRequest::new(vote, log_id_from_wire(request.last));
+        let vote = vote_from_wire(request.vote).ok_or_else(|| invalid_field("vote"))?;
+        let raft_request = VoteRequest::new(vote, log_id_from_wire(request.last));
         let kind = match request {
             wire::VoteRequest { pre_vote: true, .. } => VoteKind::PreVote,
             wire::VoteRequest { leadership_transfer: true, .. } => VoteKind::Transfer,
             _ => VoteKind::Vote,
         };
-        let answer = answer_vote(&*self.node, &raft, rpc, kind).await.map_err(raft_ended)?;
+        let answer = answer_vote(&*self.node, &raft, raft_request, kind).await.map_err(raft_ended)?;
         Ok(Response::new(wire::VoteResponse {
             vote: Some(vote_to_wire(&answer.vote)),
             granted: answer.vote_granted,
@@ -232,9 +235,10 @@ impl Node for NodeService {
         request: Request<Streaming<wire::SnapshotChunk>>,
     ) -> Result<Response<wire::InstallSnapshotResponse>, Status> {
         let mut chunks = request.into_inner();
-        let head = chunks.message().await?.and_then(|chunk| chunk.head).ok_or_else(|| missing("snapshot head"))?;
+        let head =
+            chunks.message().await?.and_then(|chunk| chunk.head).ok_or_else(|| invalid_field("snapshot head"))?;
         let raft = self.admit(head.header.as_ref())?;
-        let vote = vote_from_wire(head.vote).ok_or_else(|| missing("vote"))?;
+        let vote = vote_from_wire(head.vote).ok_or_else(|| invalid_field("vote"))?;
         self.check_disk_space()?;
         let _one_at_a_time = self.node.storage.receive_lock.lock().await;
         let store = self.node.storage.snapshots.clone();
@@ -258,7 +262,8 @@ impl Node for NodeService {
         request: Request<Streaming<wire::Frame>>,
     ) -> Result<Response<Self::SubscribeStream>, Status> {
         let mut frames = request.into_inner();
-        self.admit(frames.message().await?.and_then(|first| first.header).as_ref())?;
+        let header = frames.message().await?.and_then(|first| first.header);
+        self.admit(header.as_ref())?;
         live_channel::serve_subscriber(&self.node, frames).map(Response::new)
     }
 
@@ -284,7 +289,7 @@ impl Node for NodeService {
     ) -> Result<Response<SnapshotStream>, Status> {
         let request = request.into_inner();
         let raft = self.admit(request.header.as_ref())?;
-        let caller = request.header.ok_or_else(|| missing("header"))?.from;
+        let caller = request.header.ok_or_else(|| invalid_field("header"))?.from;
         self.node.storage.serve_snapshot(&raft, caller, request.at_least).await.map(Response::new)
     }
 
@@ -294,9 +299,9 @@ impl Node for NodeService {
     ) -> Result<Response<wire::TransferLeaderResponse>, Status> {
         let request = request.into_inner();
         let raft = self.admit(request.header.as_ref())?;
-        let from = vote_from_wire(request.from).ok_or_else(|| missing("vote"))?;
-        let rpc = TransferLeaderRequest::new(from, request.successor, log_id_from_wire(request.last));
-        let answer = raft.handle_transfer_leader(rpc).await.map_err(raft_ended)?;
+        let from = vote_from_wire(request.from).ok_or_else(|| invalid_field("vote"))?;
+        let raft_request = TransferLeaderRequest::new(from, request.successor, log_id_from_wire(request.last));
+        let answer = raft.handle_transfer_leader(raft_request).await.map_err(raft_ended)?;
         let reason = answer.as_ref().err().map(ToString::to_string).unwrap_or_default();
         Ok(Response::new(wire::TransferLeaderResponse { accepted: answer.is_ok(), reason }))
     }
@@ -320,13 +325,13 @@ impl Node for NodeService {
     }
 }
 
-/// State of an append stream on the follower.
+/// The state that the requests and the responses of an append stream share.
 #[derive(Default)]
-struct AppendStream {
+struct AppendState {
     /// Why the stream ends, if a request was rejected.
     rejection: Option<Status>,
     /// Commit index in the latest request.
-    commit: Option<u64>,
+    leader_commit: Option<u64>,
     backlog: ApplyBacklog,
 }
 
@@ -336,15 +341,15 @@ fn serve_append_stream(
     raft: &Raft,
     requests: Streaming<wire::AppendEntriesRequest>,
 ) -> BoxStream<'static, Result<wire::AppendEntriesResponse, Status>> {
-    let state = Arc::new(Mutex::new(AppendStream::default()));
+    let state = Arc::new(Mutex::new(AppendState::default()));
     let final_state = state.clone();
     let context = service.node.context.clone();
     let stopped = context.stopped.clone().cancelled_owned();
-    let input = admitted_requests(service, requests, state.clone());
+    let input = AppendReader { service, requests, state: state.clone() }.into_stream();
     let responses = raft.stream_append(input).map(move |result| {
         let result = result.map_err(raft_ended)?;
-        if !matches!(result, Err(AppendError::HigherVote(_))) {
-            context.record_leader_contact(state.lock().commit);
+        if is_from_current_leader(&result) {
+            context.record_leader_contact(state.lock().leader_commit);
         }
         Ok(append_response(result))
     });
@@ -356,36 +361,51 @@ fn serve_append_stream(
     responses.take_until(stopped).boxed()
 }
 
-/// Reads requests no faster than their entries are applied. Ends at the first request that isn't admitted, and leaves
-/// the rejection in `state`.
-fn admitted_requests(
+/// The incoming half of an append stream.
+struct AppendReader {
     service: NodeService,
     requests: Streaming<wire::AppendEntriesRequest>,
-    state: Arc<Mutex<AppendStream>>,
-) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> {
-    stream::unfold((service, requests, state), |(service, mut requests, state)| async move {
-        service.wait_for_apply(&state).await;
-        let request = match requests.message().await {
+    state: Arc<Mutex<AppendState>>,
+}
+
+impl AppendReader {
+    /// Reads a request once enough earlier entries are applied. Returns `None` if the stream has ended, or if the
+    /// request isn't admitted. The rejection is then left in `state`.
+    async fn next_admitted(&mut self) -> Option<AppendEntriesRequest<TypeConfig>> {
+        self.service.wait_for_apply(&self.state).await;
+        let request = match self.requests.message().await {
             Ok(Some(request)) => request,
             Ok(None) => return None,
             Err(_) => {
                 // The leader reads no more responses, and may be dead.
-                service.node.context.election.report_broken_connection();
+                self.service.node.context.election.report_broken_connection();
                 return None;
             }
         };
-        state.lock().backlog.push(&request);
-        match service.admit_append(request) {
-            Ok((_, rpc)) => {
-                state.lock().commit = rpc.leader_commit.map(|id| id.index());
-                Some((rpc, (service, requests, state)))
+        self.state.lock().backlog.push(&request);
+        match self.service.admit_append(request) {
+            Ok((_, raft_request)) => {
+                self.state.lock().leader_commit = raft_request.leader_commit.map(|id| id.index());
+                Some(raft_request)
             }
             Err(status) => {
-                state.lock().rejection = Some(status);
+                self.state.lock().rejection = Some(status);
                 None
             }
         }
-    })
+    }
+
+    fn into_stream(self) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> {
+        stream::unfold(self, |mut reader| async move {
+            let request = reader.next_admitted().await?;
+            Some((request, reader))
+        })
+    }
+}
+
+/// True unless Raft has rejected the sender of an append request as a deposed leader.
+fn is_from_current_leader(result: &AppendResult<TypeConfig>) -> bool {
+    !matches!(result, Err(AppendError::HigherVote(_)))
 }
 
 fn append_response(result: AppendResult<TypeConfig>) -> wire::AppendEntriesResponse {
@@ -394,7 +414,7 @@ fn append_response(result: AppendResult<TypeConfig>) -> wire::AppendEntriesRespo
     let outcome = match result {
         Ok(matched) => {
             response.matched = matched.as_ref().map(log_id_to_wire);
-            // Every success is sent in this form, which names the last matching entry.
+            // A complete success is also sent as `Partial`, which names the last matching entry.
             Outcome::Partial
         }
         Err(AppendError::Conflict { .. }) => Outcome::Conflict,
@@ -411,12 +431,12 @@ fn forward_response(result: Result<CommittedCommand, ProposeError>) -> wire::For
     use wire::forward_response::Outcome;
     let mut response = wire::ForwardResponse::default();
     let outcome = match result {
-        Ok(done) => {
-            response.index = done.index;
-            response.removed = done.reply.removed;
-            response.wants_sweep = done.reply.wants_sweep;
-            response.commit_us = micros(done.times.commit);
-            response.apply_us = micros(done.times.apply);
+        Ok(committed) => {
+            response.index = committed.index;
+            response.removed = committed.reply.removed;
+            response.wants_sweep = committed.reply.wants_sweep;
+            response.commit_us = micros(committed.times.commit);
+            response.apply_us = micros(committed.times.apply);
             Outcome::Committed
         }
         Err(ProposeError::NotLeader(leader)) => {

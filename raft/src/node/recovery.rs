@@ -1,5 +1,5 @@
-//! The recovery of a running node. The node assesses an operator's request, and its owner then stops it, has its data
-//! directory [recovered](crate::recovery::recover), and starts it again.
+//! The recovery of a running node. The node assesses an operator's request, and the application then stops it, has its
+//! data directory [recovered](crate::recovery::recover), and starts it again.
 //!
 //! The assessment is repeated after the stop. Of two nodes that are recovered at the same time, at least one then finds
 //! that the other doesn't answer, and gives up.
@@ -52,12 +52,12 @@ impl Node {
         let own = DiskPosition { cluster_id: self.cluster_id(), node_id: metrics.id, last };
         let liveness =
             ask_members(Arc::clone(&context.dialer), &context.config.node_name, own, &members, &request.lost).await?;
-        let verdict = require_lost_quorum(assess(own.cluster_id, own.node_id, &members, &liveness));
+        let lost_quorum = require_lost_quorum(assess(own.cluster_id, own.node_id, &members, &liveness));
         // A working leader is the clearest reason for a refusal.
-        if verdict.is_err() && context.reachable_leader().is_some() {
+        if lost_quorum.is_err() && context.reachable_leader().is_some() {
             return Err(NodeRecoveryError::HasLeader);
         }
-        let assessment = verdict?;
+        let assessment = lost_quorum?;
         if request.confirmed {
             self.inner.recovery_request.send_replace(Some(request.lost));
         }
@@ -80,13 +80,13 @@ impl Node {
     ///
     /// # Errors
     /// The quorum may not be lost after all, or the disk fails.
-    pub async fn recover_data_dir(&self, lost: &[String]) -> Result<Recovered, NodeRecoveryError> {
+    pub async fn recover_data_dir(&self, lost_voters: &[String]) -> Result<Recovered, NodeRecoveryError> {
         let config = &self.inner.context.config;
-        self.inner.context.state.retire().await;
+        self.inner.context.state.make_room_for_index().await;
         let data_dir = config.data_dir.clone();
         let disk = tokio::task::spawn_blocking(move || SurvivingDisk::open(&data_dir)).await??;
         let tls = config.tls.as_ref().map(|tls| Arc::clone(&tls.client));
-        let liveness = disk.ask_members(&config.peers, lost, tls).await?;
+        let liveness = disk.ask_members(&config.peers, lost_voters, tls).await?;
         require_lost_quorum(disk.assess(&liveness))?;
         let cluster_id = rand::random_range(1..=u128::MAX);
         Ok(tokio::task::spawn_blocking(move || disk.recover(cluster_id)).await??)

@@ -15,29 +15,29 @@ const CHECKS_PER_TIMEOUT: u32 = 20;
 
 /// Remembers since when engines could report to this leader.
 pub(crate) struct SilenceDetector {
-    writable_since: Instant,
+    accepting_since: Instant,
     next_check: Instant,
 }
 
 impl SilenceDetector {
     pub(crate) fn new() -> Self {
-        Self { writable_since: Instant::now(), next_check: Instant::now() }
+        Self { accepting_since: Instant::now(), next_check: Instant::now() }
     }
 
-    /// Engines that are silent now. Call it regularly, whether this node leads or not.
+    /// Returns the silent engines if a check is due, and none otherwise. Call it regularly, also on a follower.
     pub(crate) fn check(&mut self, context: &Context) -> Vec<SilentEngine> {
         let now = Instant::now();
         if !accepts_reports(context) {
-            self.writable_since = now;
+            self.accepting_since = now;
         }
         let timeout = silence_timeout(context);
-        if now < self.next_check || now - self.writable_since < timeout {
+        if now < self.next_check || now - self.accepting_since < timeout {
             return Vec::new();
         }
         let interval = timeout / CHECKS_PER_TIMEOUT;
         self.next_check = now + interval;
         let published = &context.state.published;
-        // Include the engines that would time out within two intervals, so that they are hidden before the timeout.
+        // Report engines two intervals early, so that they are marked as silent by the time the timeout ends.
         find_silent(&published.view.load(), published.now_us(), timeout - interval * 2)
     }
 }
@@ -66,15 +66,16 @@ fn silence_timeout(context: &Context) -> Duration {
 
 fn find_silent(view: &View, now_us: u64, timeout: Duration) -> Vec<SilentEngine> {
     let since_us = now_us.saturating_sub(micros(timeout));
-    let engines = view
-        .engines()
-        .into_iter()
-        .filter(|engine| engine.state.status == EngineStatus::Active && engine.state.last_report_us <= since_us);
-    let silent = engines.map(|engine| SilentEngine {
-        id: engine.engine.registration.id,
-        epoch: engine.engine.epoch,
-        sequence: engine.state.sequence,
-        since_us,
-    });
-    silent.collect()
+    let mut silent = Vec::new();
+    for listed in view.engines() {
+        if listed.state.status == EngineStatus::Active && listed.state.last_report_us <= since_us {
+            silent.push(SilentEngine {
+                id: listed.engine.registration.id,
+                epoch: listed.engine.epoch,
+                sequence: listed.state.sequence,
+                since_us,
+            });
+        }
+    }
+    silent
 }

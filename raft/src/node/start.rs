@@ -1,5 +1,5 @@
-//! Start of a node: opens the disk, serves the node port, and starts the background tasks. Joining a cluster and
-//! catching up happen in the background.
+//! Start of a node: opens the disk, serves the *node port* for peers and operators, and starts the background tasks.
+//! Joining a cluster and catching up happen in the background.
 
 use crate::config::{BootstrapMode, NodeConfig};
 use crate::consensus::log_store::{CurrentLog, RaftLog};
@@ -30,6 +30,7 @@ use std::net::TcpListener;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// Maximum number of connections on the node port, for peers and operators.
@@ -77,7 +78,7 @@ impl Node {
         check_peers(&config)?;
         let hash_seed = rand::random();
         let callbacks = LogCallbacks::new();
-        let opened = open(&config, &callbacks, hash_seed).await?;
+        let opened = open_data_dir(&config, &callbacks, hash_seed).await?;
         let bound_addr = listener.local_addr().map_err(StartError::Port)?;
         let inner = assemble(config, opened, bound_addr.to_string(), hash_seed, callbacks)?;
         let node = Node { inner: Arc::new(inner) };
@@ -93,7 +94,11 @@ impl Node {
     }
 }
 
-async fn open(config: &NodeConfig, callbacks: &LogCallbacks, hash_seed: u64) -> Result<OpenedDisk, OpenDiskError> {
+async fn open_data_dir(
+    config: &NodeConfig,
+    callbacks: &LogCallbacks,
+    hash_seed: u64,
+) -> Result<OpenedDisk, OpenDiskError> {
     if config.standalone {
         return standalone::open(config, callbacks, hash_seed).await;
     }
@@ -130,15 +135,9 @@ fn assemble(
     if !disk_space.is_reopening() && !disk_space.has_failed() {
         log_open.cancel();
     }
-    let panic_error = fatal_error.clone();
-    let state = ApplyHandle::start(loaded.state, &config.limits, move |why| {
-        panic_error.send_if_modified(|error| {
-            let is_first = error.is_none();
-            error.get_or_insert(why);
-            is_first
-        });
-    });
-    let state = state.map_err(StartError::ApplyThread)?;
+    let panic_sender = fatal_error.clone();
+    let on_panic = move |why: String| report_first_error(&panic_sender, why);
+    let state = ApplyHandle::start(loaded.state, &config.limits, on_panic).map_err(StartError::ApplyThread)?;
     let advertise_addr = config.advertise_addr.clone().unwrap_or(bound_addr);
     let context = Arc::new(Context::new(ContextParts { config, advertise_addr, state, disk_space, fatal_error }));
     load_disk_history(&context, bootstrap_state.state().cluster_id);
@@ -153,7 +152,7 @@ fn assemble(
         log_open,
         snapshots: Arc::new(snapshots),
         missing_snapshot: loaded.missing_up_to,
-        snapshot_repairs: SnapshotRepairCounts { set_aside: loaded.set_aside.into(), ..Default::default() },
+        snapshot_repairs: SnapshotRepairCounts { set_aside: loaded.set_aside_count.into(), ..Default::default() },
         receive_lock: tokio::sync::Mutex::default(),
         hash_seed,
         highest_committed: AtomicU64::default(),
@@ -171,14 +170,23 @@ fn assemble(
         backups,
         storage,
         health,
-        recovery_request: tokio::sync::watch::Sender::new(None),
-        findings: OnceLock::new(),
+        recovery_request: watch::Sender::new(None),
+        finding_source: OnceLock::new(),
         admin_extension: OnceLock::new(),
         publisher: OnceLock::new(),
         responders: parking_lot::Mutex::default(),
-        activity: OnceLock::new(),
+        activity_source: OnceLock::new(),
         next_page_at: tokio::sync::Mutex::new(tokio::time::Instant::now()),
     })
+}
+
+/// Publishes a fatal error, unless there already is one.
+fn report_first_error(fatal_error: &watch::Sender<Option<String>>, why: String) {
+    fatal_error.send_if_modified(|error| {
+        let is_first = error.is_none();
+        error.get_or_insert(why);
+        is_first
+    });
 }
 
 /// Loads the stored history of the peers' disks. It detects an outdated copy that was restored while all nodes were
@@ -188,7 +196,7 @@ fn load_disk_history(context: &Context, cluster_id: Option<u128>) {
         return;
     }
     match PeerDisks::read(&peer_disks_path(&context.config.data_dir)) {
-        Ok(Some(known)) if Some(known.cluster_id) == cluster_id => context.disk_history.load(known.disks),
+        Ok(Some(history)) if Some(history.cluster_id) == cluster_id => context.disk_history.load(history.disks),
         // The history of another cluster is left over from before a recovery.
         Ok(Some(_) | None) => {}
         Err(error) => tracing::warn!(%error, "the record of the peers' disks can't be read and is replaced"),
@@ -203,7 +211,7 @@ fn serve(node: &Node, listener: TcpListener) -> Result<(), StartError> {
     let listener = AcceptPeriod::begun().until(&context.stopped).listener(listener);
     let limiter = ConnectionLimiter::evicting_largest_caller(MAX_CONNECTIONS);
     let incoming = tls::incoming(listener, tls, limiter).map_err(StartError::Port)?.map_ok(|connection| {
-        // The handshake has checked the certificate. Unfinished handshakes must not keep the peers out.
+        // The handshake has checked the certificate, so this connection takes priority over unfinished handshakes.
         connection.slot().authorize();
         connection.closing_when_evicted()
     });

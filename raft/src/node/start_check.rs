@@ -1,4 +1,5 @@
-//! Checks a member's data directory with its peers before it takes part in Raft.
+//! Checks a member's data directory with its peers before it takes part in Raft. The directory, or *disk*, is
+//! identified by its node id. It must not be an outdated copy, and no other process may be running with a copy of it.
 
 use crate::context::{Context, DiskRejected};
 use crate::entry_codec;
@@ -38,8 +39,8 @@ pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_i
     let addrs = member_addrs(inner).await.map_err(StartCheckError::ReadLog)?;
     // Once the peers have seen this start, they reject every other copy of the disk. First check this member's own
     // address, so that a copy can't displace a running node.
-    if let Some(own) = addrs.get(&context.config.node_name)
-        && let Ok(status) = context.peer_statuses.ask(own).await
+    if let Some(own_addr) = addrs.get(&context.config.node_name)
+        && let Ok(status) = context.peer_statuses.ask(own_addr).await
     {
         check_not_a_copy(context, node_id, &context.config.node_name, &status)?;
     }
@@ -50,7 +51,7 @@ pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_i
         check_with_peers(context, node_id, addrs.clone()).await?;
         let Some(reason) = detect_other_cluster(cluster_id, &inner.membership.listed_peer_views()) else {
             context.waiting.send_replace(None);
-            // From now on, the disk is presented without `is_starting`.
+            // Clear `is_starting`: the vote and the log are about to advance, so the peers must stop checking them.
             context.peer_statuses.present_disk(cluster_id, inner.storage.disk_state(node_id));
             return Ok(());
         };
@@ -73,7 +74,7 @@ async fn check_with_peers(
     while let Some((name, answer)) = answers.next().await {
         let Ok(status) = answer else { continue };
         if !status.disk_rejection.is_empty() {
-            return Err(context.reject_disk(&name, &status.disk_rejection).into());
+            return Err(context.record_disk_rejection(&name, &status.disk_rejection).into());
         }
         check_not_a_copy(context, node_id, &name, &status)?;
     }
@@ -99,9 +100,9 @@ async fn member_addrs(inner: &Inner) -> io::Result<BTreeMap<String, String>> {
     let context = &inner.context;
     let log = inner.storage.log.store();
     let summary = context.state.published.summary();
-    let first = summary.applied.map_or(0, |pos| pos.index + 1);
-    let members = blocking(move || last_membership(&*log, first, summary.membership)).await?;
-    let members = members_to_wire(&members).into_iter().map(|member| {
+    let first_unapplied = summary.applied.map_or(0, |pos| pos.index + 1);
+    let membership = blocking(move || last_membership(&*log, first_unapplied, summary.membership)).await?;
+    let members = members_to_wire(&membership).into_iter().map(|member| {
         let addr = context.dialer.addr(&member.name, &member.node_addr);
         (member.name, addr)
     });
@@ -109,19 +110,20 @@ async fn member_addrs(inner: &Inner) -> io::Result<BTreeMap<String, String>> {
     Ok(members.chain(listed).filter(|(_, addr)| !addr.is_empty()).collect())
 }
 
-/// Returns the last membership in the log from `first` on, or else `members`. Blocks.
-fn last_membership(log: &dyn LogStore, first: u64, mut members: Membership) -> io::Result<Membership> {
+/// Returns the last membership in the log from `first_index` on, or else `applied`. Blocks.
+fn last_membership(log: &dyn LogStore, first_index: u64, applied: Membership) -> io::Result<Membership> {
     let end = log.state().last.map_or(0, |pos| pos.index + 1);
-    let mut next = first;
+    let mut next = first_index;
+    let mut latest = applied;
     while next < end {
         let records = log.read(next..end, READ_BYTES).map_err(io::Error::other)?;
         let Some(last) = records.last() else { break };
         next = last.pos.index + 1;
         for record in records {
             if let Payload::Membership(membership) = entry_codec::from_record(record)?.payload {
-                members = membership;
+                latest = membership;
             }
         }
     }
-    Ok(members)
+    Ok(latest)
 }

@@ -12,8 +12,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which a stopped node checks whether its snapshots are still in use.
 const SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Deadline of each phase, from the start of the stop. Time that a phase doesn't use goes to the next. Closing the log
-/// has none, since it syncs.
+/// The time from the start of the stop by which each phase must end. Time that a phase doesn't use goes to the next.
+/// Closing the log has no limit, because it must wait for the sync.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 struct Phases {
     leadership_transferred: Duration,
@@ -111,10 +111,11 @@ impl Inner {
             context.stopped.cancel();
             return;
         };
-        // Flush the acknowledged writes first: if all nodes are stopped at once, the quorum lasts only for a moment.
+        // First flush the writes that were acknowledged before their commit: if all nodes are stopped at once, the
+        // quorum lasts only for a moment.
         let queues = self.write.queues();
-        let last_write = queues.early_acks().last();
-        _ = tokio::time::timeout(context.config.timing.heartbeat, queues.flush(last_write)).await;
+        let last_early_ack = queues.early_acks().last();
+        _ = tokio::time::timeout(context.config.timing.heartbeat, queues.flush(last_early_ack)).await;
         let resigned = self.membership.resign(me.node_id, &raft);
         if timeout_at(started + phases.leadership_transferred, resigned).await.is_err() {
             tracing::warn!("could not transfer leadership in time: an election will find a leader");
@@ -123,7 +124,7 @@ impl Inner {
             tracing::warn!("some pending writes are not known to be committed");
         }
         // No caller will repeat an acknowledged write, so these writes wait even while there is no leader.
-        if timeout_at(started + phases.writes_drained, queues.flush(last_write)).await.is_err() {
+        if timeout_at(started + phases.writes_drained, queues.flush(last_early_ack)).await.is_err() {
             tracing::warn!("gave up acknowledged writes; their entries may be stale or missing");
         }
         match timeout_at(started + phases.raft_stopped, raft.shutdown()).await {

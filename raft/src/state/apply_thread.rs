@@ -1,6 +1,8 @@
-//! The thread that owns the index. Every change is a job for this thread: applying log entries, slices of a snapshot,
-//! or an installed snapshot. After each job it publishes the state for readers, which don't need the thread. Only the
-//! pages of a listing are read here, because each must be consistent with one log index.
+//! The thread that owns the index. Its *jobs* apply log entries, install a snapshot, or read a snapshot in short
+//! *slices*, between which other jobs can run. After each change it publishes the state, so lookups never wait for the
+//! thread. Listings and measurements are jobs too, because they must be consistent with one log index.
+//!
+//! The thread outlives a restart of Raft within the process. Each run of Raft is called an *instance*.
 
 use crate::config::Limits;
 use crate::entry_codec;
@@ -19,6 +21,7 @@ use prefixd_index::{
     SnapshotRecord, Totals,
 };
 use prefixd_storage::{CodecError, LogPos};
+use std::any::Any;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -40,8 +43,8 @@ const MAX_DIGESTS: usize = 16_384;
 /// Point of the log at which a snapshot was begun, with the state's digest and sizes.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotPoint {
-    /// Id of the snapshot. The thread counts from 1, so it rejects the id 0 of [`SnapshotPoint::of_index`].
-    id: u64,
+    /// Identifies the snapshot to the thread; `None` if the thread doesn't own the index.
+    id: Option<u64>,
     /// The last log entry that the snapshot includes.
     pub(crate) at: Option<LogPos>,
     /// The log entry that set `membership`.
@@ -58,7 +61,7 @@ impl SnapshotPoint {
     pub(crate) fn of_index(index: &mut Index, at: LogPos, membership: Membership) -> Self {
         let SnapshotInfo { digest, time_us, totals } = index.begin_snapshot(usize::MAX);
         let feature_level = index.meta().feature_level;
-        Self { id: 0, at: Some(at), membership_at: Some(at), membership, digest, time_us, totals, feature_level }
+        Self { id: None, at: Some(at), membership_at: Some(at), membership, digest, time_us, totals, feature_level }
     }
 }
 
@@ -73,7 +76,7 @@ pub(crate) struct TimedSlice {
 /// Error of a snapshot in progress.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SliceError {
-    /// The limit of pre-images was reached. The caller should begin again.
+    /// Too many index entries changed before they were read. The caller should begin again.
     #[error("too many entries changed")]
     TooManyChanges,
     /// Another snapshot was begun, or a received snapshot was installed.
@@ -132,7 +135,7 @@ enum Job {
     Install { load: LoadState, reply: oneshot::Sender<io::Result<()>> },
     List { listing: Box<Listing>, max_entries: usize, reply: oneshot::Sender<ListingPage> },
     Measure { reply: oneshot::Sender<Measurement> },
-    Retire { reply: oneshot::Sender<()> },
+    MakeRoomForIndex { reply: oneshot::Sender<()> },
 }
 
 /// The memory of the index and of its tenants, at one log index.
@@ -166,6 +169,13 @@ pub(crate) struct ApplyHandle {
     pub(crate) instance: Arc<CancellationToken>,
 }
 
+fn panic_message(payload: &(dyn Any + Send)) -> &str {
+    match payload.downcast_ref::<String>() {
+        Some(message) => message.as_str(),
+        None => payload.downcast_ref::<&str>().copied().unwrap_or_default(),
+    }
+}
+
 fn thread_ended() -> io::Error {
     io::Error::other("the apply thread has ended")
 }
@@ -173,25 +183,23 @@ fn thread_ended() -> io::Error {
 impl ApplyHandle {
     /// Starts the thread. `on_panic` is called if it panics.
     pub(crate) fn start(
-        start: AppliedState,
+        state: AppliedState,
         limits: &Limits,
         on_panic: impl FnOnce(String) + Send + 'static,
     ) -> io::Result<Self> {
         let started = Instant::now();
         let mono = move || micros(started.elapsed());
-        let (handle, thread) = Self::prepare(start, limits, Box::new(mono));
+        let (handle, thread) = Self::prepare(state, limits, Box::new(mono));
         std::thread::Builder::new().name("prefixd-index".into()).spawn(move || {
             let run = std::panic::AssertUnwindSafe(|| thread.run());
             if let Err(panic) = std::panic::catch_unwind(run) {
-                let payload = panic.downcast_ref::<String>().cloned();
-                let payload = payload.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string));
-                on_panic(format!("the apply thread panicked: {}", payload.unwrap_or_default()));
+                on_panic(format!("the apply thread panicked: {}", panic_message(&*panic)));
             }
         })?;
         Ok(handle)
     }
 
-    /// Same handle for a new Raft instance.
+    /// Returns a handle to the same thread for a new Raft instance.
     pub(crate) fn for_new_instance(&self) -> Self {
         Self { instance: Arc::default(), ..self.clone() }
     }
@@ -202,12 +210,12 @@ impl ApplyHandle {
     }
 
     /// Creates the handle and the thread's state, without starting a thread.
-    pub(crate) fn prepare(start: AppliedState, limits: &Limits, mono: MonotonicClock) -> (Self, ApplyThread) {
+    pub(crate) fn prepare(state: AppliedState, limits: &Limits, mono: MonotonicClock) -> (Self, ApplyThread) {
         let published = Arc::new(Published {
-            view: ArcSwap::from_pointee(start.index.view()),
+            view: ArcSwap::from_pointee(state.index.view()),
             clock: ClusterClock::default(),
             mono,
-            applied: watch::Sender::new(start.applied.map_or(0, |pos| pos.index)),
+            applied: watch::Sender::new(state.applied.map_or(0, |pos| pos.index)),
             summary: Mutex::default(),
             digests: Mutex::default(),
             changes: ChangeHistory::new(limits.change_history_bytes()),
@@ -218,7 +226,7 @@ impl ApplyHandle {
         let (jobs, queue) = mpsc::channel(QUEUE_JOBS);
         // Publish the state before anything can read it. Raft asks at once for the applied index, and would apply the
         // whole log again if it were 0.
-        let thread = ApplyThread::new(start, limits, published.clone(), queue);
+        let thread = ApplyThread::new(state, limits, published.clone(), queue);
         (Self { jobs, published, instance: Arc::default() }, thread)
     }
 
@@ -249,15 +257,17 @@ impl ApplyHandle {
     /// Returns the next records of a snapshot. Blocking.
     pub(crate) fn next_slice(&self, point: &SnapshotPoint, max_entries: usize) -> Result<TimedSlice, SliceError> {
         let (reply, receive) = oneshot::channel();
-        let job = Job::NextSlice { id: point.id, max_entries, reply };
+        let id = point.id.ok_or(SliceError::Aborted)?;
+        let job = Job::NextSlice { id, max_entries, reply };
         self.jobs.blocking_send(job).map_err(|_| SliceError::ThreadEnded)?;
         receive.blocking_recv().map_err(|_| SliceError::ThreadEnded)?
     }
 
     /// Ends a snapshot, complete or not.
     pub(crate) async fn end_snapshot(&self, point: &SnapshotPoint) {
+        let Some(id) = point.id else { return };
         // If the thread has ended there is nothing to do.
-        _ = self.jobs.send(Job::EndSnapshot { id: point.id }).await;
+        _ = self.jobs.send(Job::EndSnapshot { id }).await;
     }
 
     /// Reads the next page of a listing, after all jobs sent so far.
@@ -272,9 +282,9 @@ impl ApplyHandle {
 
     /// Frees the index unless the memory has room for a second index, which the caller is about to load. Raft must have
     /// stopped.
-    pub(crate) async fn retire(&self) {
+    pub(crate) async fn make_room_for_index(&self) {
         // If the thread has ended there is nothing to do.
-        _ = self.call(|reply| Job::Retire { reply }).await;
+        _ = self.call(|reply| Job::MakeRoomForIndex { reply }).await;
     }
 
     /// Replaces the whole state by the result of `load`, which runs on the apply thread. After an error, the thread may
@@ -287,7 +297,7 @@ impl ApplyHandle {
     }
 }
 
-/// Number of entries that a command removed.
+/// Number of index entries that a command removed.
 fn removed_entries(applied: &Applied) -> u64 {
     let evictions = &applied.evictions;
     let over_quota: u64 = evictions.over_quota.values().sum();
@@ -361,9 +371,9 @@ impl ApplyThread {
             Job::Install { load, reply } => _ = reply.send(self.install(load)),
             Job::List { listing, max_entries, reply } => _ = reply.send(self.state.index.list(*listing, max_entries)),
             Job::Measure { reply } => _ = reply.send(self.measure()),
-            Job::Retire { reply } => {
+            Job::MakeRoomForIndex { reply } => {
                 if !self.has_room_for_second_index() {
-                    self.drop_entries();
+                    self.drop_state();
                 }
                 _ = reply.send(());
             }
@@ -457,9 +467,9 @@ impl ApplyThread {
         evictions.lru_ttl += new.lru_ttl;
         evictions.lfu_ttl += new.lfu_ttl;
         for (tenant, prefixes) in &new.over_quota {
-            let is_counted =
+            let has_own_count =
                 evictions.over_quota.len() < MAX_COUNTED_TENANTS || evictions.over_quota.contains_key(tenant);
-            let tenant = if is_counted { tenant.clone() } else { OTHER_TENANTS.to_owned() };
+            let tenant = if has_own_count { tenant.clone() } else { OTHER_TENANTS.to_owned() };
             *evictions.over_quota.entry(tenant).or_default() += prefixes;
         }
     }
@@ -481,7 +491,7 @@ impl ApplyThread {
         self.snapshot_id = Some(self.last_snapshot_id);
         self.longest_stop_us = self.published.mono_us().saturating_sub(began_us);
         SnapshotPoint {
-            id: self.last_snapshot_id,
+            id: self.snapshot_id,
             at: self.state.applied,
             membership_at: self.state.membership_at,
             membership: self.state.membership.clone(),
@@ -522,7 +532,7 @@ impl ApplyThread {
     }
 
     /// Frees the index before another one is loaded. Lookups find no entries in the meantime.
-    fn drop_entries(&mut self) {
+    fn drop_state(&mut self) {
         tracing::info!("dropping the outdated entries to make room for a snapshot");
         self.published.view.store(Arc::new(self.state.index.view_without_entries()));
         // Nothing is applied to this placeholder, so any hash seed will do.
@@ -531,7 +541,7 @@ impl ApplyThread {
 
     /// Frees the index, and then loads its replacement.
     fn load_in_place(&mut self, load: LoadState) -> io::Result<AppliedState> {
-        self.drop_entries();
+        self.drop_state();
         let loaded = load();
         if loaded.is_err() {
             // The state is lost, so no further job may run. Dropping the queued jobs fails their callers.
@@ -557,7 +567,7 @@ impl ApplyThread {
 
     fn publish(&self) {
         let index = &self.state.index;
-        self.published.clock.applied(index.time_us(), self.published.mono_us());
+        self.published.clock.record_applied(index.time_us(), self.published.mono_us());
         *self.published.summary.lock() = StateSummary {
             applied: self.state.applied,
             membership_at: self.state.membership_at,
@@ -587,7 +597,8 @@ mod tests {
             max_entries: usize,
         ) -> Result<TimedSlice, SliceError> {
             let (reply, receive) = oneshot::channel();
-            let job = Job::NextSlice { id: point.id, max_entries, reply };
+            let id = point.id.ok_or(SliceError::Aborted)?;
+            let job = Job::NextSlice { id, max_entries, reply };
             self.jobs.send(job).await.map_err(|_| SliceError::ThreadEnded)?;
             receive.await.map_err(|_| SliceError::ThreadEnded)?
         }
@@ -605,12 +616,12 @@ mod tests {
     #[tokio::test]
     async fn a_large_index_is_freed_before_a_snapshot_is_loaded() {
         for (memory_bytes, expected_entries) in [(1 << 30, 1), (1_000, 0)] {
-            let mut start = AppliedState::empty(7);
+            let mut state = AppliedState::empty(7);
             let probe =
                 Probe { replica: "r".into(), model: "m".into(), scheme: "s".into(), hash: vec![1], present: true };
-            start.index.apply(1, &StampedCommand { stamp_us: 1, command: Command::Probe(probe) });
+            state.index.apply(1, &StampedCommand { stamp_us: 1, command: Command::Probe(probe) });
             let limits = Limits { memory_bytes, ..Limits::default() };
-            let handle = ApplyHandle::start(start, &limits, |_| {}).expect("a thread can be started");
+            let handle = ApplyHandle::start(state, &limits, |_| {}).expect("a thread can be started");
             assert!(handle.install(|| Err(io::Error::other("damaged"))).await.is_err());
             assert_eq!(handle.published.view.load().status().totals.entries, expected_entries);
             assert_eq!(handle.begin_snapshot(1).await.is_ok(), expected_entries > 0, "a lost state has no snapshot");
@@ -632,13 +643,15 @@ mod tests {
     #[test]
     fn publishes_the_loaded_state_before_the_thread_runs() {
         let at = LogPos { term: 3, index: 402 };
+        // Repeated to expose a race with the new thread.
         for _ in 0..200 {
             let index = Index::new(7);
             let digest = index.digest();
-            let start =
+            let state =
                 AppliedState { index, applied: Some(at), membership_at: None, membership: Membership::default() };
-            let handle = ApplyHandle::start(start, &Limits::default(), |_| {}).expect("a thread can be started");
-            assert_eq!((handle.published.summary().applied, handle.published.applied_index()), (Some(at), at.index));
+            let handle = ApplyHandle::start(state, &Limits::default(), |_| {}).expect("a thread can be started");
+            assert_eq!(handle.published.summary().applied, Some(at));
+            assert_eq!(handle.published.applied_index(), at.index);
             assert_eq!(handle.published.digest_at(at.index), Some(digest));
         }
     }

@@ -26,7 +26,7 @@ impl EntryChanges {
 }
 
 /// A page of the history, from a requested log index on.
-pub struct LatestChanges {
+pub struct HistoryPage {
     /// Set if requested changes are no longer kept: the last log index whose changes are missing.
     pub missing_until: Option<u64>,
     /// The next log entries with changes.
@@ -42,7 +42,7 @@ pub(crate) struct ChangeHistory {
 #[derive(Default)]
 struct RetainedChanges {
     entries: VecDeque<Arc<EntryChanges>>,
-    changes: usize,
+    change_count: usize,
     bytes: usize,
     /// Log index up to which changes are missing, inclusive.
     missing_until: u64,
@@ -67,21 +67,21 @@ impl ChangeHistory {
         let bytes = recorded.estimated_bytes();
         let mut history = self.retained.lock();
         history.bytes += bytes;
-        history.changes += recorded.len();
+        history.change_count += recorded.len();
         history.entries.push_back(Arc::new(EntryChanges { index, recorded, bytes, sorted: OnceLock::new() }));
-        while (history.changes > MAX_CHANGES || history.bytes > self.max_bytes) && history.entries.len() > 1 {
+        while (history.change_count > MAX_CHANGES || history.bytes > self.max_bytes) && history.entries.len() > 1 {
             let Some(oldest) = history.entries.pop_front() else { break };
-            history.changes -= oldest.recorded.len();
+            history.change_count -= oldest.recorded.len();
             history.bytes -= oldest.bytes;
             history.missing_until = oldest.index;
         }
     }
 
     /// Returns the changes of up to `limit` log entries, starting at log index `from`.
-    pub(crate) fn since(&self, from: u64, limit: usize) -> LatestChanges {
+    pub(crate) fn since(&self, from: u64, limit: usize) -> HistoryPage {
         let history = self.retained.lock();
         let first = history.entries.partition_point(|entry| entry.index < from);
-        LatestChanges {
+        HistoryPage {
             missing_until: (from <= history.missing_until).then_some(history.missing_until),
             entries: history.entries.range(first..).take(limit).cloned().collect(),
         }

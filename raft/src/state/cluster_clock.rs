@@ -59,10 +59,10 @@ impl ClusterTimeSource {
     /// the lower bound for the next timestamp.
     #[must_use]
     fn advance(&mut self, mono_us: u64) -> u64 {
-        let passed = mono_us.saturating_sub(self.mono_us);
-        self.mono_us += passed;
-        self.unslewed_us = self.unslewed_us.saturating_add(passed);
-        self.time_us.saturating_add(passed)
+        let elapsed_us = mono_us.saturating_sub(self.mono_us);
+        self.mono_us += elapsed_us;
+        self.unslewed_us = self.unslewed_us.saturating_add(elapsed_us);
+        self.time_us.saturating_add(elapsed_us)
     }
 }
 
@@ -91,7 +91,7 @@ pub(crate) struct ClusterClock {
 
 impl ClusterClock {
     /// Records the timestamp of an applied command.
-    pub(crate) fn applied(&self, stamp_us: u64, mono_us: u64) {
+    pub(crate) fn record_applied(&self, stamp_us: u64, mono_us: u64) {
         self.offset_us.store(stamp_us.wrapping_sub(mono_us).cast_signed(), Ordering::Relaxed);
         self.highest_us.fetch_max(stamp_us, Ordering::Relaxed);
     }

@@ -1,5 +1,6 @@
-//! Remembers whose reports were recently dropped, and why, for the finding and the log. A producer gets no error for a
-//! dropped report, so an operator would otherwise not notice. The records are local to a node and limited in number.
+//! Remembers whose reports were recently dropped, and why. A producer gets no error for a dropped report, so the drops
+//! are logged and shown as *findings*, the problems that `prefixd ctl status` lists. The records are local to a node
+//! and limited in number.
 
 use crate::finding_codes as codes;
 use crate::producer_names::{self, shorten};
@@ -125,7 +126,7 @@ pub(crate) struct DroppedReports {
 impl DroppedReports {
     /// Records `count` drops, and logs them unless a line was logged recently.
     pub(crate) fn record(&mut self, producer: Producer, cause: DropCause, count: u64, now_us: u64) {
-        self.log(&producer, cause, now_us);
+        self.log_if_due(&producer, cause, now_us);
         self.records.retain(|record| record.is_recent(now_us));
         let mut record = Record { producer, cause, count, last_us: now_us };
         match self.records.iter().position(|old| old.cause == cause && old.producer == record.producer) {
@@ -151,7 +152,7 @@ impl DroppedReports {
         }
     }
 
-    fn log(&mut self, producer: &Producer, cause: DropCause, now_us: u64) {
+    fn log_if_due(&mut self, producer: &Producer, cause: DropCause, now_us: u64) {
         if self.last_log_us.is_some_and(|last_us| now_us.saturating_sub(last_us) < LOG_INTERVAL_US) {
             return;
         }
@@ -220,7 +221,8 @@ mod tests {
         }
         let problem = drops.findings(0).remove(0).problem;
         assert!(problem.contains("\"acme\""), "{problem}");
-        assert!(problem.len() < 4_096 && !problem.contains(char::is_control), "{problem:?}");
+        assert!(problem.len() < 4_096, "{problem:?}");
+        assert!(!problem.contains(char::is_control), "{problem:?}");
 
         for number in 0..1_000 {
             drops.record(Producer::new(&number.to_string(), "", "", None), CAUSE, 1, 0);

@@ -1,6 +1,8 @@
 //! Converts snapshots between the index, the disk and the network. On disk, a snapshot is a *generation* of the storage
 //! crate: the encoded records of the index, and a manifest with the log position and the membership. On the network,
-//! it is a stream of *chunks*, of which the first has the manifest.
+//! it is a stream of *chunks*, of which the first has only the *head*, with the manifest.
+//!
+//! An invalid generation is *set aside*: it is renamed, so that it is no longer loaded or sent.
 
 use crate::entry_codec;
 use crate::state::apply_thread::SnapshotPoint;
@@ -10,7 +12,7 @@ use futures::{Stream, StreamExt};
 use prefixd_index::{Index, RecordDigest, SnapshotLoader, SnapshotRecord};
 use prefixd_proto::node as wire;
 use prefixd_storage::codec;
-use prefixd_storage::{Generation, SetAside, SnapshotError, SnapshotManifest, SnapshotStore, SnapshotWriter};
+use prefixd_storage::{Generation, SetAsideGeneration, SnapshotError, SnapshotManifest, SnapshotStore, SnapshotWriter};
 use std::error::Error;
 use std::io;
 use std::sync::Arc;
@@ -48,7 +50,7 @@ enum Mismatch {
 struct BlockingCallFailed(#[source] tokio::task::JoinError);
 
 /// Wraps any failure to read, write or verify a snapshot, because openraft's storage traits require an [`io::Error`].
-fn io_error(error: impl Into<BoxError>) -> io::Error {
+fn invalid_data(error: impl Into<BoxError>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
@@ -91,16 +93,16 @@ impl SnapshotFile {
 
     /// Copies the snapshot into a store. Blocking.
     pub(crate) fn copy_to(&self, store: &SnapshotStore) -> io::Result<SnapshotFile> {
-        let mut writer = store.begin().map_err(io_error)?;
-        for record in self.0.records().map_err(io_error)? {
-            writer.put(&record.map_err(io_error)?).map_err(io_error)?;
+        let mut writer = store.begin().map_err(invalid_data)?;
+        for record in self.0.records().map_err(invalid_data)? {
+            writer.put(&record.map_err(invalid_data)?).map_err(invalid_data)?;
         }
         publish(writer, self.0.manifest().clone())
     }
 
     /// Builds the index from the snapshot. Blocking.
     pub(crate) fn load(&self, hash_seed: u64) -> io::Result<Index> {
-        load(self.0.records().map_err(io_error)?, self.0.manifest(), hash_seed)
+        load(self.0.records().map_err(invalid_data)?, self.0.manifest(), hash_seed)
     }
 }
 
@@ -142,7 +144,7 @@ fn handle_unreadable(store: Option<&SnapshotStore>, generation: &Arc<Generation>
     }
 }
 
-/// Sets a bad generation aside, with older ones that are bad too, and logs each. Returns their number. Blocking.
+/// Sets aside `generation`, and then older generations until the latest is intact. Returns their number. Blocking.
 pub(crate) fn set_aside(store: &SnapshotStore, generation: &Arc<Generation>, why: &str) -> Result<u64, SnapshotError> {
     let bad = store.set_aside(generation, why)?;
     log_set_aside(&bad);
@@ -150,7 +152,7 @@ pub(crate) fn set_aside(store: &SnapshotStore, generation: &Arc<Generation>, why
 }
 
 /// Logs which generations were set aside, and why.
-pub(crate) fn log_set_aside(generations: &[SetAside]) {
+pub(crate) fn log_set_aside(generations: &[SetAsideGeneration]) {
     for bad in generations {
         tracing::error!(snapshot = %bad.path.display(), reason = bad.reason, "set an invalid snapshot aside");
     }
@@ -158,10 +160,10 @@ pub(crate) fn log_set_aside(generations: &[SetAside]) {
 
 /// Metadata for openraft, from a manifest.
 pub(crate) fn meta(manifest: &SnapshotManifest) -> io::Result<SnapshotMeta> {
-    let (at, membership) = entry_codec::decode_members(&manifest.membership)?;
+    let (membership_at, membership) = entry_codec::decode_members(&manifest.membership)?;
     Ok(SnapshotMeta {
         last_log_id: manifest.last.map(log_id),
-        last_membership: StoredMembership::new(at.map(log_id), membership),
+        last_membership: StoredMembership::new(membership_at.map(log_id), membership),
     })
 }
 
@@ -173,10 +175,10 @@ pub(crate) fn load<E: Into<BoxError>>(
 ) -> io::Result<Index> {
     let mut loader = SnapshotLoader::new(hash_seed);
     for record in records {
-        let record = decode_record(&record.map_err(io_error)?)?;
-        loader.push(record).map_err(io_error)?;
+        let record = decode_record(&record.map_err(invalid_data)?)?;
+        loader.push(record).map_err(invalid_data)?;
     }
-    loader.finish(manifest.last.map_or(0, |pos| pos.index), manifest.digest).map_err(io_error)
+    loader.finish(manifest.last.map_or(0, |pos| pos.index), manifest.digest).map_err(invalid_data)
 }
 
 /// Returns an error if the digest of the records isn't the expected one.
@@ -186,52 +188,52 @@ pub(crate) fn verify_digest<E: Into<BoxError>>(
 ) -> io::Result<()> {
     let mut digest = RecordDigest::default();
     for record in records {
-        let record = decode_record(&record.map_err(io_error)?)?;
-        digest.push(&record).map_err(io_error)?;
+        let record = decode_record(&record.map_err(invalid_data)?)?;
+        digest.push(&record).map_err(invalid_data)?;
     }
     let found = digest.finish();
     if found != expected {
-        return Err(io_error(Mismatch::Digest { found, expected }));
+        return Err(invalid_data(Mismatch::Digest { found, expected }));
     }
     Ok(())
 }
 
 /// Encodes a manifest for the network.
 pub(crate) fn encode_manifest(manifest: &SnapshotManifest) -> io::Result<Vec<u8>> {
-    codec::encode(MANIFEST_MAGIC, VERSION, manifest).map_err(io_error)
+    codec::encode(MANIFEST_MAGIC, VERSION, manifest).map_err(invalid_data)
 }
 
 /// Decodes a manifest from the network.
 pub(crate) fn decode_manifest(bytes: &[u8]) -> io::Result<SnapshotManifest> {
-    codec::decode(MANIFEST_MAGIC, VERSION..=VERSION, bytes).map_err(io_error)
+    codec::decode(MANIFEST_MAGIC, VERSION..=VERSION, bytes).map_err(invalid_data)
 }
 
 /// Encodes a record of the index.
 pub(crate) fn encode_record(record: &SnapshotRecord) -> io::Result<Vec<u8>> {
-    codec::encode_within(RECORD_MAGIC, VERSION, record, MAX_RECORD_BYTES).map_err(io_error)
+    codec::encode_within(RECORD_MAGIC, VERSION, record, MAX_RECORD_BYTES).map_err(invalid_data)
 }
 
 /// Decodes a record of a generation or a backup.
 pub(crate) fn decode_record(bytes: &[u8]) -> io::Result<SnapshotRecord> {
-    codec::decode_within(RECORD_MAGIC, VERSION..=VERSION, bytes, MAX_RECORD_BYTES).map_err(io_error)
+    codec::decode_within(RECORD_MAGIC, VERSION..=VERSION, bytes, MAX_RECORD_BYTES).map_err(invalid_data)
 }
 
 /// Makes a written snapshot the latest generation, if its digest is that of the manifest. Blocking.
 pub(crate) fn publish(writer: SnapshotWriter, manifest: SnapshotManifest) -> io::Result<SnapshotFile> {
     let expected = manifest.digest;
-    let sealed = writer.seal(manifest).map_err(io_error)?;
-    verify_digest(sealed.records().map_err(io_error)?, expected)?;
-    sealed.publish().map(SnapshotFile).map_err(io_error)
+    let sealed = writer.seal(manifest).map_err(invalid_data)?;
+    verify_digest(sealed.records().map_err(invalid_data)?, expected)?;
+    sealed.publish().map(SnapshotFile).map_err(invalid_data)
 }
 
-/// Creates the manifest of a snapshot that was begun at `point`, and has `records` records.
-pub(crate) fn manifest(cluster_id: u128, point: &SnapshotPoint, records: u64) -> io::Result<SnapshotManifest> {
-    let membership = entry_codec::encode_members(point.membership_at, &point.membership).map_err(io_error)?;
+/// Creates the manifest of a snapshot that was begun at `point`.
+pub(crate) fn manifest(cluster_id: u128, point: &SnapshotPoint, record_count: u64) -> io::Result<SnapshotManifest> {
+    let membership = entry_codec::encode_members(point.membership_at, &point.membership).map_err(invalid_data)?;
     Ok(SnapshotManifest {
         cluster_id,
         last: point.at,
         membership,
-        records,
+        records: record_count,
         digest: point.digest,
         taken_at_us: point.time_us,
     })
@@ -250,25 +252,25 @@ pub(crate) async fn receive<E: Into<BoxError>>(
 ) -> io::Result<SnapshotFile> {
     let manifest = decode_manifest(manifest)?;
     if manifest.cluster_id != cluster_id {
-        return Err(io_error(Mismatch::Cluster { found: manifest.cluster_id }));
+        return Err(invalid_data(Mismatch::Cluster { found: manifest.cluster_id }));
     }
-    let mut writer = blocking(move || store.begin().map_err(io_error)).await?;
-    let mut records = 0u64;
+    let mut writer = blocking(move || store.begin().map_err(invalid_data)).await?;
+    let mut record_count = 0u64;
     let stalled = |_| io::Error::new(io::ErrorKind::TimedOut, "the peer stopped sending the snapshot");
     while let Some(chunk) = tokio::time::timeout(CHUNK_TIMEOUT, chunks.next()).await.map_err(stalled)? {
-        let chunk = chunk.map_err(io_error)?;
-        records += chunk.records.len() as u64;
+        let chunk = chunk.map_err(invalid_data)?;
+        record_count += chunk.records.len() as u64;
         writer = blocking(move || put_all(writer, &chunk.records)).await?;
     }
-    if records != manifest.records {
-        return Err(io_error(Mismatch::Records { found: records, expected: manifest.records }));
+    if record_count != manifest.records {
+        return Err(invalid_data(Mismatch::Records { found: record_count, expected: manifest.records }));
     }
     blocking(move || publish(writer, manifest)).await
 }
 
 fn put_all(mut writer: SnapshotWriter, records: &[bytes::Bytes]) -> io::Result<SnapshotWriter> {
     for record in records {
-        writer.put(record).map_err(io_error)?;
+        writer.put(record).map_err(invalid_data)?;
     }
     Ok(writer)
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 pub(crate) struct LoadedSnapshot {
     pub(crate) state: AppliedState,
     /// Number of invalid snapshots that were set aside.
-    pub(crate) set_aside: u64,
+    pub(crate) set_aside_count: u64,
     /// The log is purged up to this position, but no valid snapshot reaches it: the state is empty, and a snapshot must
     /// be fetched from a peer.
     pub(crate) missing_up_to: Option<LogPos>,
@@ -50,18 +50,18 @@ pub(crate) fn load_snapshot(
     hash_seed: u64,
 ) -> Result<LoadedSnapshot, SnapshotError> {
     let purged = log.and_then(|log| log.state().purged);
-    let mut set_aside = 0;
+    let mut set_aside_count = 0;
     // Setting a snapshot aside makes an older snapshot the latest.
     while let Some(generation) = snapshots.latest() {
         let state = match load_state(&SnapshotFile(generation.clone()), hash_seed) {
             Ok(state) => state,
             Err(error) => {
-                set_aside += snapshot_codec::set_aside(snapshots, &generation, &error.to_string())?;
+                set_aside_count += snapshot_codec::set_aside(snapshots, &generation, &error.to_string())?;
                 continue;
             }
         };
         if identity.cluster_id.is_some_and(|own| own != generation.manifest().cluster_id) {
-            set_aside += snapshot_codec::set_aside(snapshots, &generation, "it belongs to another cluster")?;
+            set_aside_count += snapshot_codec::set_aside(snapshots, &generation, "it belongs to another cluster")?;
             continue;
         }
         let covers_purged = purged.is_none_or(|purged| state.applied.is_some_and(|last| last.index >= purged.index));
@@ -69,9 +69,9 @@ pub(crate) fn load_snapshot(
             // The older snapshots end even earlier.
             break;
         }
-        return Ok(LoadedSnapshot { state, set_aside, missing_up_to: None });
+        return Ok(LoadedSnapshot { state, set_aside_count, missing_up_to: None });
     }
-    Ok(LoadedSnapshot { state: AppliedState::empty(hash_seed), set_aside, missing_up_to: purged })
+    Ok(LoadedSnapshot { state: AppliedState::empty(hash_seed), set_aside_count, missing_up_to: purged })
 }
 
 fn load_state(file: &SnapshotFile, hash_seed: u64) -> std::io::Result<AppliedState> {

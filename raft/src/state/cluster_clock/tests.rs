@@ -13,7 +13,7 @@ impl ClusterClock {
     /// Creates a clock that continues from the timestamp of the loaded state (0 if it is empty).
     fn new(stamp_us: u64, mono_us: u64) -> ClusterClock {
         let clock = ClusterClock::default();
-        clock.applied(stamp_us, mono_us);
+        clock.record_applied(stamp_us, mono_us);
         clock
     }
 }
@@ -98,11 +98,11 @@ fn median_needs_a_quorum() {
 fn readers_see_the_last_timestamp_plus_elapsed_time() {
     let clock = ClusterClock::new(0, 1_000);
     assert_eq!(clock.now_us(1_500), 500);
-    clock.applied(WALL, 2_000);
+    clock.record_applied(WALL, 2_000);
     assert_eq!(clock.now_us(2_000), WALL);
     assert_eq!(clock.now_us(2_400), WALL + 400);
     // After a timestamp below the time already returned, the time stands still until it is reached.
-    clock.applied(WALL + 100, 2_500);
+    clock.record_applied(WALL + 100, 2_500);
     assert_eq!(clock.now_us(2_500), WALL + 400);
     assert_eq!(clock.now_us(2_800), WALL + 400);
     assert_eq!(clock.now_us(2_801), WALL + 401);
@@ -154,7 +154,7 @@ fn walk(seed: u64) {
             }
             _ => {
                 if let Some(stamp) = in_flight.pop_front() {
-                    clock.applied(stamp, mono);
+                    clock.record_applied(stamp, mono);
                 }
             }
         }
@@ -184,7 +184,7 @@ fn is_monotonic_across_threads() {
         })
         .collect();
     for back in 0..50_000_u64 {
-        clock.applied(WALL + back % 1_000, ticks.load(Ordering::SeqCst));
+        clock.record_applied(WALL + back % 1_000, ticks.load(Ordering::SeqCst));
     }
     let highest = readers.into_iter().map(|reader| reader.join().unwrap()).max().unwrap();
     assert!(clock.now_us(0) >= highest);

@@ -85,9 +85,9 @@ async fn rejects_truncated_foreign_and_altered_snapshots() {
         got.err().map(|error| error.to_string()).unwrap_or_default()
     };
     assert!(refused(CLUSTER + 1, &manifest, whole.clone()).await.contains("belongs to cluster"));
-    let mut point = whole.clone();
-    point[0].as_mut().unwrap().records.pop();
-    assert!(refused(CLUSTER, &manifest, point).await.contains("ended after"));
+    let mut truncated = whole.clone();
+    truncated[0].as_mut().unwrap().records.pop();
+    assert!(refused(CLUSTER, &manifest, truncated).await.contains("ended after"));
     let mut other = sent.0.manifest().clone();
     other.digest ^= 1;
     let other = codec::encode(MANIFEST_MAGIC, VERSION, &other).unwrap();

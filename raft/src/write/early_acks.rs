@@ -59,8 +59,8 @@ struct Acceptance {
 #[derive(Default)]
 pub(crate) struct EarlyAcks {
     state: Mutex<State>,
-    /// All writes up to this one are settled.
-    settled: watch::Sender<EarlyAck>,
+    /// The latest write that is settled together with all earlier writes.
+    settled_up_to: watch::Sender<EarlyAck>,
 }
 
 #[derive(Default)]
@@ -72,7 +72,7 @@ struct State {
     /// The latest open write that evicts each hash.
     open_evictions: BTreeMap<Eviction, EarlyAck>,
     /// True if the batch that ended last, in whichever queue, wasn't committed.
-    is_failing: bool,
+    last_batch_failed: bool,
     lost_blocks: u64,
 }
 
@@ -80,11 +80,13 @@ impl State {
     fn commits_promptly(&self, now: Instant) -> bool {
         let oldest = self.open.values().next();
         let is_slow = oldest.is_some_and(|oldest| now.saturating_duration_since(oldest.at) >= MAX_OPEN_TIME);
-        !self.is_failing && !is_slow
+        !self.last_batch_failed && !is_slow
     }
 
-    /// True if a delta updates a hash with an open eviction. The index still has that entry, so the update was taken
-    /// for a move to another tier. But the eviction is applied first, so the update adds an entry.
+    /// Returns true if `delta` updates a hash that an open write evicts.
+    ///
+    /// While the index still has the entry, such an update looks like a move to another tier, which may be acknowledged
+    /// early. It is applied after the eviction, however, and so adds an entry.
     fn restores_evicted_entry(&self, queue: usize, delta: &Delta) -> bool {
         let Delta::Update(update) = delta else { return false };
         for group in &update.entries {
@@ -133,7 +135,7 @@ impl EarlyAcks {
 
     /// Records the result of a batch, whether or not it contained open writes.
     pub(super) fn record_batch(&self, result: &Result<CommittedCommand, SubmitError>) {
-        self.state.lock().is_failing = result.is_err();
+        self.state.lock().last_batch_failed = result.is_err();
     }
 
     /// Counts writes that this node has given up, and returns their number of blocks.
@@ -165,7 +167,7 @@ impl EarlyAcks {
             Some(oldest) => EarlyAck(oldest.0 - 1),
             None => state.last,
         };
-        self.settled.send_replace(settled);
+        self.settled_up_to.send_replace(settled);
     }
 
     /// Returns the ingest queues that have open writes.
@@ -175,13 +177,13 @@ impl EarlyAcks {
 
     /// True if a write and all earlier ones are settled.
     pub(crate) fn is_settled(&self, ack: EarlyAck) -> bool {
-        *self.settled.borrow() >= ack
+        *self.settled_up_to.borrow() >= ack
     }
 
     /// Waits until a write and all earlier ones are settled.
     pub(super) async fn settled(&self, ack: EarlyAck) {
         // Can't fail: `self` holds the sender.
-        _ = self.settled.subscribe().wait_for(|settled| *settled >= ack).await;
+        _ = self.settled_up_to.subscribe().wait_for(|settled| *settled >= ack).await;
     }
 
     /// The latest early acknowledgment.

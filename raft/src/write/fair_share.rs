@@ -1,9 +1,12 @@
 //! Shares the log and the apply thread between tenants.
 //!
 //! The log is applied in order, so a report waits for everything before it. While several tenants report, each tenant
-//! therefore has a *window*: a limit on the estimated time to apply its deltas in flight. The window is a share of the
+//! therefore has a *window*: a limit on the estimated time to apply its deltas in flight. The window grows with the
 //! time that a commit takes. Further deltas wait in the tenant's *lane*, in order, and leave it for the ingest queues
 //! in groups called *parts*. A tenant that is alone has no limit.
+//!
+//! A *submission* is the deltas of one caller for one tenant. It can span several parts, and a part can hold several
+//! submissions.
 
 use crate::state::published::Published;
 use crate::state::tenant_costs::cost_in_blocks;
@@ -34,8 +37,8 @@ const MAX_UNSPLIT_BLOCKS: u64 = 2 * SPLIT_BLOCKS as u64;
 
 /// The result of a part, shared by all submissions that have deltas in it.
 type PartResult = Shared<BoxFuture<'static, SubmitResult>>;
-/// Receives the results of all parts that have deltas of one submission.
-type Caller = oneshot::Sender<Vec<PartResult>>;
+/// Sends a caller the results of all parts that have deltas of its submission.
+type ResultsSender = oneshot::Sender<Vec<PartResult>>;
 
 /// A delta in a lane.
 struct WaitingDelta {
@@ -43,7 +46,7 @@ struct WaitingDelta {
     /// Estimated size in the log.
     bytes: usize,
     /// Set on the last delta of a submission.
-    caller: Option<Caller>,
+    caller: Option<ResultsSender>,
 }
 
 /// Consecutive deltas that leave a lane together.
@@ -53,7 +56,7 @@ struct Part {
     blocks: u64,
     bytes: usize,
     /// The callers whose submissions end in this part.
-    callers: Vec<Caller>,
+    callers: Vec<ResultsSender>,
     /// True if the submission of the last delta continues in the next part.
     ends_within_submission: bool,
 }
@@ -97,7 +100,7 @@ impl Lane {
     }
 
     /// Appends a submission, which must not be empty. Returns the number of bytes that it adds.
-    fn push_submission(&mut self, deltas: Vec<PendingDelta>, caller: Caller) -> usize {
+    fn push_submission(&mut self, deltas: Vec<PendingDelta>, caller: ResultsSender) -> usize {
         let mut added_bytes = 0;
         for PendingDelta { delta, withdrawn, timeline } in deltas {
             for delta in split_if_large(delta) {
@@ -117,20 +120,19 @@ impl Lane {
     /// Divides the time of a commit among the waiting lanes, and then among the nodes that receive the tenant's
     /// reports. `own_share` is the fraction that this node receives.
     fn window_us(&self, waiting_lanes: usize, own_share: f64) -> f64 {
-        // One more share is reserved for the tenants that have no waiting deltas.
-        let shares = waiting_lanes.max(MIN_WAITING_LANES) + 1;
-        (self.commit_us * own_share.max(MIN_OWN_SHARE) / shares as f64).clamp(MIN_WINDOW_US, MAX_WINDOW_US)
+        // One more window is reserved for the tenants that have no waiting deltas.
+        let windows = waiting_lanes.max(MIN_WAITING_LANES) + 1;
+        (self.commit_us * own_share.max(MIN_OWN_SHARE) / windows as f64).clamp(MIN_WINDOW_US, MAX_WINDOW_US)
     }
 
     /// Takes as many deltas as fit into the window, and at least one if nothing is in flight.
     fn take_part(&mut self, window_us: f64, us_per_block: f64) -> Part {
-        let may_join = |part: &Part, next: &WaitingDelta| {
+        let mut part = Part::default();
+        while let Some(next) = self.waiting.front() {
             let is_idle = self.parts_in_flight == 0 && part.deltas.is_empty();
             let blocks = part.blocks + cost_in_blocks(&next.pending.delta);
-            is_idle || self.in_flight_us + blocks as f64 * us_per_block <= window_us
-        };
-        let mut part = Part::default();
-        while let Some(next) = self.waiting.pop_front_if(|next| may_join(&part, next)) {
+            let fits = self.in_flight_us + blocks as f64 * us_per_block <= window_us;
+            let Some(next) = self.waiting.pop_front_if(|_| is_idle || fits) else { break };
             part.push(next);
         }
         self.waiting_bytes -= part.bytes;
@@ -204,7 +206,7 @@ impl FairShare {
     }
 
     /// Bytes that wait or are in flight.
-    pub(crate) fn waiting_bytes(&self) -> usize {
+    pub(crate) fn pending_bytes(&self) -> usize {
         *self.bytes_in_lanes.borrow() + self.queues.waiting_bytes()
     }
 
@@ -231,7 +233,7 @@ impl FairShare {
             return self.queues.submit(deltas).boxed();
         }
         // The tenant's own lane counts twice, so that no tenant takes more room than it leaves for the others.
-        if self.waiting_bytes() + lane_bytes + bytes > self.limit_bytes {
+        if self.pending_bytes() + lane_bytes + bytes > self.limit_bytes {
             return std::future::ready(Err(QueueFull::TenantBytes.into())).boxed();
         }
 

@@ -43,14 +43,14 @@ pub(crate) struct ForwardQueue {
 /// Forwarding task; must be run once.
 pub(crate) struct ForwardTask {
     queue: mpsc::Receiver<Request>,
-    call_bytes: usize,
+    max_call_bytes: usize,
 }
 
 impl ForwardQueue {
-    /// Creates the task and its handle. One call carries about `call_bytes`.
-    pub(crate) fn new(call_bytes: usize) -> (Self, ForwardTask) {
-        let (send, queue) = mpsc::channel(QUEUE_REQUESTS);
-        (Self { queue: send }, ForwardTask { queue, call_bytes })
+    /// Creates the task and its handle. Requests are combined into calls of up to `max_call_bytes`.
+    pub(crate) fn new(max_call_bytes: usize) -> (Self, ForwardTask) {
+        let (sender, queue) = mpsc::channel(QUEUE_REQUESTS);
+        (Self { queue: sender }, ForwardTask { queue, max_call_bytes })
     }
 
     /// Sends batches of about `bytes` bytes to the leader, and waits for the outcome.
@@ -61,13 +61,13 @@ impl ForwardQueue {
         bytes: usize,
         deadline: Instant,
     ) -> ProposeResult {
-        let (reply, receive) = oneshot::channel();
-        let outcome = async {
+        let (reply, reply_rx) = oneshot::channel();
+        let round_trip = async {
             let request = Request { leader, batches, bytes, deadline, reply };
             self.queue.send(request).await.map_err(|_| Unavailable::Stopping)?;
-            receive.await.unwrap_or_else(|_| Err(Unavailable::Stopping.into()))
+            reply_rx.await.unwrap_or_else(|_| Err(Unavailable::Stopping.into()))
         };
-        tokio::time::timeout_at(deadline, outcome).await.unwrap_or_else(|_| Err(Unavailable::LeaderTimeout.into()))
+        tokio::time::timeout_at(deadline, round_trip).await.unwrap_or_else(|_| Err(Unavailable::LeaderTimeout.into()))
     }
 }
 
@@ -77,17 +77,12 @@ impl ForwardTask {
         let mut waiting: VecDeque<Request> = VecDeque::new();
         let mut in_flight = InFlight::new(MAX_IN_FLIGHT);
         while in_flight.wait(&mut self.queue, |request| waiting.push_back(request)).await.is_continue() {
-            if in_flight.count() == 0
-                && let Some(time) = linger_time(&*forwarder, &waiting)
-            {
-                let mut timer = pin!(forwarder.sleep(time));
-                while let Some(request) = recv_until(&mut self.queue, &mut timer).await {
-                    waiting.push_back(request);
-                }
+            if in_flight.count() == 0 {
+                self.linger(&*forwarder, &mut waiting).await;
             }
             while in_flight.has_room()
                 && in_flight.is_large_enough(waiting.iter().map(|request| request.bytes).sum())
-                && let Some(call) = next_call(&mut waiting, self.call_bytes)
+                && let Some(call) = next_call(&mut waiting, self.max_call_bytes)
             {
                 let guard = in_flight.begin(call.bytes);
                 let task_forwarder = forwarder.clone();
@@ -96,6 +91,15 @@ impl ForwardTask {
                     drop(guard);
                 });
             }
+        }
+    }
+
+    /// Collects further requests for the [`linger_time`], so that they share a call.
+    async fn linger(&mut self, runtime: &impl Runtime, waiting: &mut VecDeque<Request>) {
+        let Some(delay) = linger_time(runtime, waiting) else { return };
+        let mut timer = pin!(runtime.sleep(delay));
+        while let Some(request) = recv_until(&mut self.queue, &mut timer).await {
+            waiting.push_back(request);
         }
     }
 }
@@ -110,15 +114,15 @@ fn linger_time(runtime: &impl Runtime, waiting: &VecDeque<Request>) -> Option<Du
     has_only_engine_reports.then_some(FOLLOWER_LINGER)
 }
 
-/// Combines the oldest requests for the same leader into a call. Only a single request can exceed `call_bytes`.
+/// Combines the oldest requests for the same leader into a call. Only a single request can exceed `max_call_bytes`.
 /// Requests whose caller has given up are dropped.
-fn next_call(waiting: &mut VecDeque<Request>, call_bytes: usize) -> Option<Call> {
+fn next_call(waiting: &mut VecDeque<Request>, max_call_bytes: usize) -> Option<Call> {
     let mut first = waiting.pop_front()?;
     while first.reply.is_closed() {
         first = waiting.pop_front()?;
     }
     let mut call = Call::new(first);
-    while let Some(request) = waiting.pop_front_if(|request| call.can_take(request, call_bytes)) {
+    while let Some(request) = waiting.pop_front_if(|request| call.can_take(request, max_call_bytes)) {
         if !request.reply.is_closed() {
             call.add(request);
         }

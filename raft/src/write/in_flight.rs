@@ -86,26 +86,31 @@ mod tests {
 
     #[tokio::test]
     async fn counts_panicked_and_dropped_requests_as_done() {
-        let (send, mut queue) = mpsc::channel(4);
+        let (sender, mut queue) = mpsc::channel(4);
         let mut in_flight = InFlight::new(2);
-        let (panicking, dropped) = (in_flight.begin(3), in_flight.begin(4));
+        let panicking = in_flight.begin(3);
+        let dropped = in_flight.begin(4);
         assert!(!in_flight.has_room());
         let task = tokio::spawn(async move {
-            let _flight = panicking;
+            let _guard = panicking;
             panic!("on purpose");
         });
         assert!(task.await.is_err());
         drop(dropped);
-        assert_eq!((in_flight.count(), in_flight.bytes), (2, 7));
-        for left in [(1, 4), (0, 0)] {
+        assert_eq!(in_flight.count(), 2, "only `wait` lowers the counts");
+        assert_eq!(in_flight.bytes, 7);
+        for (count, bytes) in [(1, 4), (0, 0)] {
             assert!(in_flight.wait(&mut queue, |_: u8| ()).await.is_continue());
-            assert_eq!((in_flight.count(), in_flight.bytes), left);
+            assert_eq!(in_flight.count(), count);
+            assert_eq!(in_flight.bytes, bytes);
         }
-        assert!(send.try_send(7).is_ok() && send.try_send(8).is_ok());
-        let mut came = Vec::new();
-        assert!(in_flight.wait(&mut queue, |item| came.push(item)).await.is_continue());
-        assert_eq!(came, [7, 8]);
-        drop(send);
+
+        assert_eq!(sender.try_send(7), Ok(()));
+        assert_eq!(sender.try_send(8), Ok(()));
+        let mut received = Vec::new();
+        assert!(in_flight.wait(&mut queue, |item| received.push(item)).await.is_continue());
+        assert_eq!(received, [7, 8]);
+        drop(sender);
         assert!(in_flight.wait(&mut queue, |_| ()).await.is_break());
     }
 }

@@ -2,9 +2,9 @@
 //! one batch in flight, identified by (session, sequence). If the answer is lost, the batch is sent again under the
 //! same number before any later one. Otherwise a retry could restore entries that were evicted in between.
 //!
-//! A batch consists of *submissions*, each with the deltas of one caller. A submission that was
-//! [acknowledged early](crate::write::early_acks) is called a *write*. No caller waits for it, so it is delayed briefly
-//! to share its batch.
+//! A batch consists of *submissions*, each with the deltas of one caller. Either the caller waits for the outcome, and
+//! *withdraws* its deltas if it stops waiting, or the submission is an [acknowledged write](crate::write::early_acks),
+//! which was answered before its commit. An acknowledged write is delayed briefly to share its batch.
 
 use crate::config::DefaultAck;
 use crate::write::early_acks::{EarlyAck, EarlyAcks, OpenWrite};
@@ -29,7 +29,7 @@ const QUEUES: usize = 64;
 const QUEUE_SUBMISSIONS: usize = 8_192;
 /// Slots of a queue that are reserved for callers that wait.
 const RESERVED_SUBMISSIONS: usize = QUEUE_SUBMISSIONS / 2;
-/// Writes are acknowledged early only while the queues hold at most their limit in bytes divided by this.
+/// Early acknowledgments stop once the queues hold `queue_bytes / EARLY_ACK_BYTES_DIVISOR`.
 const EARLY_ACK_BYTES_DIVISOR: usize = 4;
 /// Estimated size of a delta without its hashes.
 const DELTA_OVERHEAD_BYTES: usize = 64;
@@ -39,8 +39,8 @@ const EVENT_BYTES: usize = 128;
 /// A delta on its way to the log.
 pub(crate) struct PendingDelta {
     pub(super) delta: Delta,
-    /// Cancelled when the caller has given up. The delta is left out of later attempts, because the caller may already
-    /// have sent later deltas to another node.
+    /// Cancelled when the caller stops waiting. The delta is left out of later attempts, because the caller may
+    /// already have sent later deltas to another node.
     pub(super) withdrawn: CancellationToken,
     /// Set if the call is traced.
     pub(super) timeline: Option<Timeline>,
@@ -85,7 +85,7 @@ pub(crate) struct IngestQueues {
 
 struct QueueHandle {
     submissions: mpsc::Sender<Submission>,
-    /// Ends the delay of a write. Set when a caller begins to wait for this queue, and cleared for each batch.
+    /// True if a caller has begun to wait since the last batch was built. Ends the delay of acknowledged writes.
     is_awaited: watch::Sender<bool>,
 }
 
@@ -93,6 +93,7 @@ struct QueueHandle {
 struct Shared {
     limits: IngestLimits,
     started_at: Instant,
+    /// Size of the deltas that wait for their commit, whether queued or in flight.
     waiting_bytes: AtomicUsize,
     /// Submissions that have no outcome yet.
     unanswered: watch::Sender<usize>,
@@ -131,7 +132,7 @@ impl IngestQueues {
             let (sender, submissions) = mpsc::channel(QUEUE_SUBMISSIONS);
             let is_awaited = watch::Sender::new(false);
             queues.push(QueueHandle { submissions: sender, is_awaited: is_awaited.clone() });
-            let queue = IngestQueue {
+            let task = QueueTask {
                 submissions,
                 is_awaited,
                 submitter: submitter.clone(),
@@ -142,7 +143,7 @@ impl IngestQueues {
             };
             let stopped = stopped.clone();
             submitter.spawn(async move {
-                _ = stopped.run_until_cancelled(queue.run()).await;
+                _ = stopped.run_until_cancelled(task.run()).await;
             });
         }
         Self { queues, shared }
@@ -181,8 +182,8 @@ impl IngestQueues {
         let enqueued = self.enqueue(deltas);
         async move {
             let mut index = NOTHING_WRITTEN;
-            for receive in enqueued? {
-                let outcome = receive.await.map_err(|_| Unavailable::Stopping)?;
+            for outcome_rx in enqueued? {
+                let outcome = outcome_rx.await.map_err(|_| Unavailable::Stopping)?;
                 index = index.max(outcome?);
             }
             Ok(index)
@@ -199,9 +200,9 @@ impl IngestQueues {
         let is_one_replica = deltas.iter().all(|delta| delta.names() == first.names());
         let bytes: usize = deltas.iter().map(estimated_bytes).sum();
         // Early acknowledgments leave room for the callers that wait.
-        let has_room = self.waiting_bytes() + bytes <= self.shared.limits.queue_bytes / EARLY_ACK_BYTES_DIVISOR;
+        let has_free_bytes = self.waiting_bytes() + bytes <= self.shared.limits.queue_bytes / EARLY_ACK_BYTES_DIVISOR;
         let has_free_slots = self.queues[queue].submissions.capacity() > RESERVED_SUBMISSIONS;
-        if !is_one_replica || !has_room || !has_free_slots {
+        if !is_one_replica || !has_free_bytes || !has_free_slots {
             return Err(deltas);
         }
         let Ok(permit) = self.queues[queue].submissions.try_reserve() else { return Err(deltas) };
@@ -221,19 +222,19 @@ impl IngestQueues {
     /// Adds all deltas to their queues, or none. Returns a receiver for each queue that got deltas.
     fn enqueue(&self, deltas: Vec<PendingDelta>) -> Result<Vec<oneshot::Receiver<SubmitResult>>, SubmitError> {
         let by_queue = group_by_queue(deltas);
-        let total: usize = by_queue.values().map(|group| group.bytes).sum();
+        let total_bytes: usize = by_queue.values().map(|group| group.bytes).sum();
         let Shared { limits, waiting_bytes, unanswered, .. } = &*self.shared;
         let limit = limits.queue_bytes;
-        if total > limit {
-            return Err(Rejected::TooLarge { bytes: total, limit }.into());
+        if total_bytes > limit {
+            return Err(Rejected::TooLarge { bytes: total_bytes, limit }.into());
         }
         let mut permits = Vec::with_capacity(by_queue.len());
         for queue in by_queue.keys() {
             let permit = self.queues[*queue].submissions.try_reserve();
             permits.push(permit.map_err(|_| QueueFull::LocalSubmissions)?);
         }
-        if waiting_bytes.fetch_add(total, Ordering::Relaxed).saturating_add(total) > limit {
-            waiting_bytes.fetch_sub(total, Ordering::Relaxed);
+        if waiting_bytes.fetch_add(total_bytes, Ordering::Relaxed).saturating_add(total_bytes) > limit {
+            waiting_bytes.fetch_sub(total_bytes, Ordering::Relaxed);
             return Err(QueueFull::LocalBytes.into());
         }
         unanswered.send_modify(|unanswered| *unanswered += permits.len());
@@ -258,7 +259,7 @@ fn group_by_queue(deltas: Vec<PendingDelta>) -> BTreeMap<usize, SizedDeltas> {
     by_queue
 }
 
-/// Returns the queue of a delta's replica. The result may differ between processes.
+/// Returns the index of the queue for a delta's replica. The result may differ between processes.
 fn queue_of(delta: &Delta) -> usize {
     let mut hasher = DefaultHasher::new();
     delta.names().hash(&mut hasher);
@@ -297,20 +298,19 @@ impl PendingBatch {
         }
     }
 
-    /// Copies the deltas whose callers haven't given up.
+    /// Copies the deltas that aren't withdrawn.
     fn wanted_deltas(&self) -> Vec<Delta> {
         let wanted = self.deltas.iter().filter(|pending| !pending.withdrawn.is_cancelled());
         wanted.map(|pending| pending.delta.clone()).collect()
     }
 
-    /// True if all callers have given up.
     fn is_withdrawn(&self) -> bool {
         self.deltas.iter().all(|pending| pending.withdrawn.is_cancelled())
     }
 }
 
 /// The task of one queue.
-struct IngestQueue<C> {
+struct QueueTask<C> {
     submissions: mpsc::Receiver<Submission>,
     /// See [`QueueHandle::is_awaited`].
     is_awaited: watch::Sender<bool>,
@@ -322,14 +322,14 @@ struct IngestQueue<C> {
     carried_over: Option<Submission>,
 }
 
-impl<C: CommandSubmitter> IngestQueue<C> {
+impl<C: CommandSubmitter> QueueTask<C> {
     async fn run(mut self) {
-        while let Some(first) = self.next().await {
+        while let Some(first) = self.next_submission().await {
             if let Caller::Acknowledged(write) = &first.caller {
                 self.wait_until_due(write.accepted_at).await;
             }
-            let mut batch = self.gather(first);
-            // The time limit of a write begins with its acknowledgment, which bounds how late it can be applied.
+            let mut batch = self.build_batch(first);
+            // Counting from the oldest acknowledgment bounds how late an acknowledged write can be applied.
             let began = match batch.acknowledged.first() {
                 Some(write) => write.accepted_at,
                 None => self.submitter.now(),
@@ -340,22 +340,22 @@ impl<C: CommandSubmitter> IngestQueue<C> {
             if let Err(error) = &outcome
                 && !batch.acknowledged.is_empty()
             {
-                self.give_up_writes(&mut batch, error);
+                self.fail_queued_submissions(&mut batch, error);
             }
             self.shared.waiting_bytes.fetch_sub(batch.bytes, Ordering::Relaxed);
             self.answer(batch, outcome, deadline);
         }
     }
 
-    async fn next(&mut self) -> Option<Submission> {
+    async fn next_submission(&mut self) -> Option<Submission> {
         match self.carried_over.take() {
             Some(carried_over) => Some(carried_over),
             None => self.submissions.recv().await,
         }
     }
 
-    /// Waits until a write is due, or until a caller waits for this queue. All queues send at the same times, so that
-    /// their batches can share a log entry.
+    /// Waits for the end of the [`QUEUED_INTERVAL`] that contains `accepted_at`, or until a caller waits for this
+    /// queue. All queues send at the same times, so that their batches can share a log entry.
     async fn wait_until_due(&self, accepted_at: Instant) {
         let age = self.submitter.now().saturating_duration_since(accepted_at);
         let clock_when_accepted = match self.submitter.queued_reports_clock_us() {
@@ -373,7 +373,7 @@ impl<C: CommandSubmitter> IngestQueue<C> {
     }
 
     /// Joins the waiting submissions into one batch.
-    fn gather(&mut self, first: Submission) -> PendingBatch {
+    fn build_batch(&mut self, first: Submission) -> PendingBatch {
         // Cleared first, so that a submission that arrives after the loop keeps its signal.
         self.is_awaited.send_replace(false);
         let mut batch = PendingBatch::default();
@@ -388,9 +388,9 @@ impl<C: CommandSubmitter> IngestQueue<C> {
         batch
     }
 
-    /// Commits a batch, unless all its callers have given up.
+    /// Commits a batch, unless all its deltas are withdrawn.
     ///
-    /// An attempt that has begun continues without its callers. Its work counts against the limits until it ends.
+    /// A withdrawal doesn't cancel a running attempt, so the batch counts against the limits until this returns.
     async fn commit(&self, batch: &PendingBatch, deadline: Instant) -> SubmitResult {
         if batch.is_withdrawn() {
             return Ok(NOTHING_WRITTEN);
@@ -413,9 +413,9 @@ impl<C: CommandSubmitter> IngestQueue<C> {
         Ok(committed.index)
     }
 
-    /// Moves all queued submissions into a failed batch, and counts its writes as lost. The queued submissions must
-    /// fail too, because their success would imply that the earlier writes were committed.
-    fn give_up_writes(&mut self, batch: &mut PendingBatch, error: &SubmitError) {
+    /// Moves all queued submissions into a failed batch, and counts its acknowledged writes as lost. The queued
+    /// submissions must fail too, because their success would imply that the earlier writes were committed.
+    fn fail_queued_submissions(&mut self, batch: &mut PendingBatch, error: &SubmitError) {
         if let Some(carried_over) = self.carried_over.take() {
             batch.add(carried_over);
         }
@@ -443,7 +443,7 @@ impl<C: CommandSubmitter> IngestQueue<C> {
             let answered = replies.len() + acknowledged.len();
             shared.early_acks.settle(acknowledged);
             for reply in replies {
-                // The caller may have given up.
+                // The caller may have stopped waiting.
                 _ = reply.send(outcome.clone());
             }
             shared.unanswered.send_modify(|unanswered| *unanswered -= answered);

@@ -18,8 +18,8 @@ pub(crate) const LEADER_LINGER: Duration = Duration::from_millis(4);
 /// Minimum time between two log entries with engine reports, unless the second entry is large.
 pub(crate) const REPORT_SPACING: Duration = Duration::from_millis(25);
 
-/// Replaces [`REPORT_SPACING`] while an entry is small, and a replica of the previous entry hasn't reported again.
-/// Shorter than the interval of a sidecar's reports.
+/// A small entry waits until this long after the previous entry for that entry's replicas to report again. The time is
+/// shorter than the interval of a sidecar's reports.
 pub(crate) const SMALL_ENTRY_SPACING: Duration = Duration::from_millis(80);
 /// An entry below this size is small: most of what its commit writes to the disk is overhead.
 pub(crate) const SMALL_ENTRY_BYTES: usize = 8 << 10;

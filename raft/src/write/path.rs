@@ -107,8 +107,8 @@ impl WritePath {
         deadline: Option<Instant>,
     ) -> Result<CommittedCommand, SubmitError> {
         self.dispatcher.check_local_disk()?;
-        let latest = Instant::now() + self.dispatcher.context.config.timing.propose_timeout;
-        let deadline = deadline.map_or(latest, |deadline| deadline.min(latest));
+        let default_deadline = Instant::now() + self.dispatcher.context.config.timing.propose_timeout;
+        let deadline = deadline.map_or(default_deadline, |deadline| deadline.min(default_deadline));
         // If the command can't be encoded, the attempt to submit it reports the error.
         let bytes = entry_codec::encode_forward(&command).map_or(0, |encoded| encoded.len());
         let committed = submit_with_retry(&*self.dispatcher, || command.clone(), bytes, deadline).await?;
@@ -119,8 +119,8 @@ impl WritePath {
     }
 
     /// Proposes a command of a background task, if this node leads. Waits for its reply, and returns `None` if it
-    /// wasn't committed in time. Errors are only logged: the task will try again, here or on the next leader.
-    pub(crate) async fn propose_in_background(&self, command: Command) -> Option<Reply> {
+    /// wasn't committed in time. The task needs no error: it will try again, here or on the next leader.
+    pub(crate) async fn propose_best_effort(&self, command: Command) -> Option<Reply> {
         let timeout = self.dispatcher.context.config.timing.propose_timeout;
         let proposed = self.dispatcher.propose_as_leader(command, BACKGROUND_COMMAND_BYTES);
         match tokio::time::timeout(timeout, proposed).await {
@@ -135,7 +135,7 @@ impl WritePath {
 
     /// Bytes of the deltas that wait or are in flight.
     pub(crate) fn queue_bytes(&self) -> usize {
-        self.ingest.waiting_bytes()
+        self.ingest.pending_bytes()
     }
 
     /// Waits until each submission so far has its result.

@@ -1,8 +1,8 @@
 //! The leader's side of a write: combines commands into log entries of limited size, and gives each entry a timestamp.
 //!
 //! Only deltas can share an entry. They wait for each other while another entry is in flight, so an idle cluster
-//! commits as fast as its disks allow, and a busy cluster writes large entries. Some reports also [wait](super::linger)
-//! in an idle cluster.
+//! commits as fast as its disks allow, and a busy cluster writes large entries. *Engine reports* and *queued reports*,
+//! which [`super::linger`] defines, wait even in an idle cluster.
 
 use crate::entry_codec;
 use crate::node_status::Histogram;
@@ -35,12 +35,12 @@ use tokio::time::Instant;
 const QUEUE_COMMANDS: usize = 4_096;
 /// Maximum number of log entries that are proposed but not applied.
 const MAX_IN_FLIGHT: usize = 4;
-/// An entry is large, and is no longer delayed, from its target size divided by this.
+/// An entry of at least `target_bytes / LARGE_ENTRY_DIVISOR` is large, and is no longer delayed.
 const LARGE_ENTRY_DIVISOR: usize = 4;
 /// Upper bounds of the buckets of the latency histogram, in seconds.
 const LATENCY_BUCKETS: &[f64] = &[0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
-struct QueuedCommand {
+struct Request {
     command: Command,
     bytes: usize,
     reply: oneshot::Sender<ProposeResult>,
@@ -58,49 +58,50 @@ pub(crate) trait RaftWriter: Runtime {
 /// Handle to the proposer task.
 #[derive(Clone)]
 pub(crate) struct Proposer {
-    queue: mpsc::Sender<QueuedCommand>,
+    queue: mpsc::Sender<Request>,
+    /// Size of the commands that wait for their outcome, whether queued or in flight.
     waiting_bytes: Arc<AtomicUsize>,
-    limit_bytes: usize,
+    max_waiting_bytes: usize,
     latency: Arc<Mutex<Histogram>>,
 }
 
 /// Proposer task; must be run once.
 pub(crate) struct ProposerTask {
     pending: PendingEntries,
-    queue: mpsc::Receiver<QueuedCommand>,
+    queue: mpsc::Receiver<Request>,
     waiting_bytes: Arc<AtomicUsize>,
     latency: Arc<Mutex<Histogram>>,
     last_report_entry: Option<ReportEntry>,
 }
 
 impl Proposer {
-    /// Creates the handle and the task. `entry_bytes` is the target size of a log entry. Commands are rejected while
-    /// more than `limit_bytes` are queued or in flight.
-    pub(crate) fn new(entry_bytes: usize, limit_bytes: usize) -> (Self, ProposerTask) {
-        let (send, queue) = mpsc::channel(QUEUE_COMMANDS);
+    /// Creates the handle and the task. `target_bytes` is the target size of a log entry. Commands are rejected while
+    /// more than `max_waiting_bytes` are queued or in flight.
+    pub(crate) fn new(target_bytes: usize, max_waiting_bytes: usize) -> (Self, ProposerTask) {
+        let (sender, queue) = mpsc::channel(QUEUE_COMMANDS);
         let waiting_bytes = Arc::new(AtomicUsize::new(0));
         let latency = Arc::new(Mutex::new(Histogram::new(LATENCY_BUCKETS)));
         let proposer =
-            Self { queue: send, waiting_bytes: waiting_bytes.clone(), limit_bytes, latency: latency.clone() };
-        let pending = PendingEntries { entries: VecDeque::new(), entry_bytes };
+            Self { queue: sender, waiting_bytes: waiting_bytes.clone(), max_waiting_bytes, latency: latency.clone() };
+        let pending = PendingEntries { entries: VecDeque::new(), target_bytes };
         (proposer, ProposerTask { pending, queue, waiting_bytes, latency, last_report_entry: None })
     }
 
     /// Commits a command of about `bytes` bytes, and waits until it is applied here. Fails unless this node leads.
     pub(crate) async fn propose(&self, command: Command, bytes: usize) -> ProposeResult {
-        if self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed) > self.limit_bytes {
+        if self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed) > self.max_waiting_bytes {
             self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
             return Err(QueueFull::ProposerBytes.into());
         }
-        let (reply, receive) = oneshot::channel();
-        if let Err(error) = self.queue.try_send(QueuedCommand { command, bytes, reply }) {
+        let (reply, reply_rx) = oneshot::channel();
+        if let Err(error) = self.queue.try_send(Request { command, bytes, reply }) {
             self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
             return Err(match error {
                 TrySendError::Full(_) => QueueFull::ProposerCommands.into(),
                 TrySendError::Closed(_) => Unavailable::Stopping.into(),
             });
         }
-        receive.await.unwrap_or_else(|_| Err(Unavailable::Stopping.into()))
+        reply_rx.await.unwrap_or_else(|_| Err(Unavailable::Stopping.into()))
     }
 
     /// Latencies of the successful proposals since the start.
@@ -111,21 +112,21 @@ impl Proposer {
 
 /// The commands of one future log entry: either any number of [`Command::Deltas`], or one other command.
 struct PendingEntry {
-    commands: Vec<QueuedCommand>,
+    commands: Vec<Request>,
     bytes: usize,
     has_only_engine_reports: bool,
 }
 
 impl PendingEntry {
     fn has_deltas(&self) -> bool {
-        self.commands.first().is_some_and(|queued| matches!(queued.command, Command::Deltas(_)))
+        self.commands.first().is_some_and(|request| matches!(request.command, Command::Deltas(_)))
     }
 
     /// Combines the commands into one, and returns it with the channels of their callers; `None` without commands.
     fn into_command(self) -> Option<(Command, Vec<oneshot::Sender<ProposeResult>>)> {
         let mut replies = Vec::with_capacity(self.commands.len());
         let mut commands = self.commands.into_iter();
-        let QueuedCommand { mut command, reply, .. } = commands.next()?;
+        let Request { mut command, reply, .. } = commands.next()?;
         replies.push(reply);
         for next in commands {
             let (Command::Deltas(batches), Command::Deltas(more)) = (&mut command, next.command) else {
@@ -142,32 +143,32 @@ impl PendingEntry {
 struct PendingEntries {
     entries: VecDeque<PendingEntry>,
     /// Target size of an entry.
-    entry_bytes: usize,
+    target_bytes: usize,
 }
 
 impl PendingEntries {
     /// Adds a command to the last entry if both have deltas and the entry has room. Otherwise starts a new entry.
-    fn add(&mut self, queued: QueuedCommand) {
-        let bytes = queued.bytes;
+    fn add(&mut self, request: Request) {
+        let bytes = request.bytes;
         let has_only_engine_reports =
-            matches!(&queued.command, Command::Deltas(batches) if are_engine_reports(batches));
-        if matches!(queued.command, Command::Deltas(_))
+            matches!(&request.command, Command::Deltas(batches) if are_engine_reports(batches));
+        if matches!(request.command, Command::Deltas(_))
             && let Some(last) = self.entries.back_mut()
             && last.has_deltas()
-            && last.bytes.saturating_add(bytes) <= self.entry_bytes
+            && last.bytes.saturating_add(bytes) <= self.target_bytes
         {
             last.bytes += bytes;
             last.has_only_engine_reports &= has_only_engine_reports;
-            last.commands.push(queued);
+            last.commands.push(request);
         } else {
-            self.entries.push_back(PendingEntry { commands: vec![queued], bytes, has_only_engine_reports });
+            self.entries.push_back(PendingEntry { commands: vec![request], bytes, has_only_engine_reports });
         }
     }
 
     /// Takes the oldest entry if it should be proposed now.
     fn pop_ready(&mut self, in_flight: &InFlight) -> Option<PendingEntry> {
         // While entries are in flight, only an entry that can't grow is worth an additional write on every node.
-        let can_grow = self.entries.len() == 1 && self.entries[0].bytes < self.entry_bytes;
+        let can_grow = self.entries.len() == 1 && self.entries[0].bytes < self.target_bytes;
         let is_ready = in_flight.count() == 0 || (in_flight.has_room() && !can_grow);
         if is_ready { self.entries.pop_front() } else { None }
     }
@@ -175,7 +176,7 @@ impl PendingEntries {
     /// Returns the entry that may be delayed for more reports: it has deltas, isn't large, and has no entry behind it.
     fn delayable(&self) -> Option<&PendingEntry> {
         let entry = self.entries.front()?;
-        let is_large = entry.bytes >= self.entry_bytes / LARGE_ENTRY_DIVISOR;
+        let is_large = entry.bytes >= self.target_bytes / LARGE_ENTRY_DIVISOR;
         (self.entries.len() == 1 && entry.has_deltas() && !is_large).then_some(entry)
     }
 
@@ -189,7 +190,7 @@ impl PendingEntries {
 
     fn reporting_replicas(&self) -> impl Iterator<Item = &str> {
         let commands = self.entries.iter().flat_map(|entry| &entry.commands);
-        commands.flat_map(|queued| reporting_replicas(&queued.command))
+        commands.flat_map(|request| reporting_replicas(&request.command))
     }
 }
 
@@ -210,7 +211,7 @@ impl ProposerTask {
     /// Runs until the last handle is dropped.
     pub(crate) async fn run(mut self, node: Arc<impl RaftWriter>) {
         let mut in_flight = InFlight::new(MAX_IN_FLIGHT);
-        while in_flight.wait(&mut self.queue, |queued| self.pending.add(queued)).await.is_continue() {
+        while in_flight.wait(&mut self.queue, |request| self.pending.add(request)).await.is_continue() {
             if in_flight.count() == 0 {
                 self.wait_for_queued_reports(&*node).await;
                 self.wait_for_engine_reports(&*node).await;
@@ -232,9 +233,9 @@ impl ProposerTask {
     /// Delays the pending entry during the window in which the nodes send their queued reports.
     async fn wait_for_queued_reports(&mut self, runtime: &impl Runtime) {
         if self.pending.delayable().is_some()
-            && let Some(time) = rest_of_window(runtime, LEADER_WINDOW)
+            && let Some(delay) = rest_of_window(runtime, LEADER_WINDOW)
         {
-            self.collect_while(runtime, time, |pending| pending.delayable().is_some()).await;
+            self.collect_while(runtime, delay, |pending| pending.delayable().is_some()).await;
         }
     }
 
@@ -243,11 +244,11 @@ impl ProposerTask {
         if !self.pending.may_wait_for_engine_reports() {
             return;
         }
-        let time = match &self.last_report_entry {
+        let delay = match &self.last_report_entry {
             Some(previous) => previous.time_left(REPORT_SPACING, runtime.now()).max(LEADER_LINGER),
             None => LEADER_LINGER,
         };
-        self.collect_while(runtime, time, PendingEntries::may_wait_for_engine_reports).await;
+        self.collect_while(runtime, delay, PendingEntries::may_wait_for_engine_reports).await;
         if let Some(previous) = self.last_report_entry.take() {
             self.wait_for_late_replicas(runtime, previous).await;
         }
@@ -256,35 +257,35 @@ impl ProposerTask {
     }
 
     /// Delays a small entry further, for the replicas of the `previous` entry that haven't reported again. The other
-    /// replicas have nothing to add, because a producer has only one report in flight.
+    /// replicas have nothing to add, because each has only one report in flight.
     async fn wait_for_late_replicas(&mut self, runtime: &impl Runtime, previous: ReportEntry) {
-        let time = previous.time_left(SMALL_ENTRY_SPACING, runtime.now());
+        let delay = previous.time_left(SMALL_ENTRY_SPACING, runtime.now());
         let mut late = previous.replicas;
         for replica in self.pending.reporting_replicas() {
             late.remove(replica);
         }
-        if time.is_zero() || late.is_empty() || !self.pending.may_wait_for_late_replicas() {
+        if delay.is_zero() || late.is_empty() || !self.pending.may_wait_for_late_replicas() {
             return;
         }
-        let mut timer = pin!(runtime.sleep(time));
-        while let Some(queued) = recv_until(&mut self.queue, &mut timer).await {
-            for replica in reporting_replicas(&queued.command) {
+        let mut timer = pin!(runtime.sleep(delay));
+        while let Some(request) = recv_until(&mut self.queue, &mut timer).await {
+            for replica in reporting_replicas(&request.command) {
                 late.remove(replica);
             }
-            self.pending.add(queued);
+            self.pending.add(request);
             if late.is_empty() || !self.pending.may_wait_for_late_replicas() {
                 break;
             }
         }
     }
 
-    /// Adds the commands that arrive within `time`, as long as `may_wait` holds.
-    async fn collect_while(&mut self, runtime: &impl Runtime, time: Duration, may_wait: fn(&PendingEntries) -> bool) {
-        let mut timer = pin!(runtime.sleep(time));
+    /// Adds the commands that arrive within `delay`, as long as `may_wait` holds.
+    async fn collect_while(&mut self, runtime: &impl Runtime, delay: Duration, may_wait: fn(&PendingEntries) -> bool) {
+        let mut timer = pin!(runtime.sleep(delay));
         while may_wait(&self.pending)
-            && let Some(queued) = recv_until(&mut self.queue, &mut timer).await
+            && let Some(request) = recv_until(&mut self.queue, &mut timer).await
         {
-            self.pending.add(queued);
+            self.pending.add(request);
         }
     }
 
@@ -298,7 +299,7 @@ impl ProposerTask {
         stamp_us: u64,
     ) -> Option<impl Future<Output = ()> + Send + use<N>> {
         let abandoned_bytes =
-            entry.commands.extract_if(.., |queued| queued.reply.is_closed()).map(|queued| queued.bytes).sum();
+            entry.commands.extract_if(.., |request| request.reply.is_closed()).map(|request| request.bytes).sum();
         self.waiting_bytes.fetch_sub(abandoned_bytes, Ordering::Relaxed);
         let bytes = entry.bytes - abandoned_bytes;
         let (command, replies) = entry.into_command()?;
@@ -307,15 +308,10 @@ impl ProposerTask {
         let latency = self.latency.clone();
         let node = node.clone();
         Some(async move {
-            let began = node.now();
             let outcome = match encoded {
                 Err(error) => Err(Rejected::Codec(error).into()),
-                Ok(proposal) => node.write(proposal).await,
+                Ok(proposal) => write_timed(&*node, proposal, &latency).await,
             };
-            if outcome.is_ok() {
-                let took = node.now().saturating_duration_since(began);
-                latency.lock().observe(took.as_secs_f64());
-            }
             waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
             for reply in replies {
                 // The caller may have given up.
@@ -323,6 +319,15 @@ impl ProposerTask {
             }
         })
     }
+}
+
+/// Writes a proposal, and records its latency if it succeeds.
+async fn write_timed(node: &impl RaftWriter, proposal: Proposal, latency: &Mutex<Histogram>) -> ProposeResult {
+    let began = node.now();
+    let committed = node.write(proposal).await?;
+    let elapsed = node.now().saturating_duration_since(began);
+    latency.lock().observe(elapsed.as_secs_f64());
+    Ok(committed)
 }
 
 /// Writes a proposal through Raft.
@@ -404,13 +409,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn small_reports_of_many_engines_share_entries() {
         let entries = entries_in_ten_seconds(10, Duration::from_millis(100)).await;
+        // One entry per `SMALL_ENTRY_SPACING` would make 125.
         assert!((100..=130).contains(&entries), "{entries} entries for 1,000 reports");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn producers_that_wait_for_each_report_are_not_held_for_others() {
+    async fn engines_that_wait_for_each_report_are_not_held_for_others() {
         for engines in [1, 3] {
             let entries = entries_in_ten_seconds(engines, Duration::from_millis(1)).await;
+            // One entry per `REPORT_SPACING` would make 400.
             assert!(entries > 380, "{entries} entries of {engines} engines");
         }
     }
@@ -419,7 +426,7 @@ mod tests {
     fn small_entries_wait_for_those_in_flight() {
         let is_ready = |bytes, in_flight: &InFlight| {
             let entry = PendingEntry { commands: Vec::new(), bytes, has_only_engine_reports: false };
-            PendingEntries { entries: [entry].into(), entry_bytes: 10_000 }.pop_ready(in_flight).is_some()
+            PendingEntries { entries: [entry].into(), target_bytes: 10_000 }.pop_ready(in_flight).is_some()
         };
         let mut in_flight = InFlight::new(MAX_IN_FLIGHT);
         assert!(is_ready(1, &in_flight), "an idle cluster sends at once");

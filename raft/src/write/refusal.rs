@@ -1,4 +1,4 @@
-//! Decides when a node refuses writes instead of letting them wait. The caller supplies all observations and times.
+//! Decides when a node refuses writes instead of letting them wait. Observations and times are arguments.
 //!
 //! Waiting is right while the whole cluster is without a leader or slow, because no other node would do better. A node
 //! therefore refuses only with evidence that the fault is its own: it is cut off, or a peer is current and it is not.
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 /// A longer gap between two observations means that this process was paused.
 const MAX_OBSERVATION_GAP: Duration = Duration::from_millis(500);
-/// The time limits grow by this multiple of a healthy peer's log write time, to allow for slow disks.
+/// The grace period of a fault grows by this multiple of a healthy peer's log write time, to allow for slow disks.
 const WRITE_TIME_FACTOR: u32 = 4;
 /// A node is behind only if its staleness is at least this multiple of a peer's.
 const BEHIND_FACTOR: u32 = 2;
@@ -27,7 +27,7 @@ pub enum Refusal {
     Behind,
     #[error("this node can't call the leader; use another node")]
     LeaderUnreachable,
-    /// Set by the caller while it has nothing to observe.
+    /// The rules never return this: a node without a cluster has nothing to observe.
     #[error("this node belongs to no cluster yet; use another node")]
     NoCluster,
 }
@@ -37,7 +37,7 @@ pub enum Refusal {
 pub(crate) struct Observation {
     /// [`UNKNOWN_STALE_MS`] if this node has never been current.
     pub(crate) staleness: Duration,
-    /// Time since any peer was known to be current.
+    /// Staleness of the peer that was most recently known to be current.
     pub(crate) peer_staleness: Duration,
     /// Duration of the recent log writes of that peer.
     pub(crate) peer_write_time: Duration,
@@ -47,7 +47,7 @@ pub(crate) struct Observation {
     pub(crate) is_leader_unreachable: bool,
 }
 
-/// The timers of the decision.
+/// Decides from successive observations whether this node refuses writes.
 pub(crate) struct RefusalRules {
     timing: Timing,
     started_at: Instant,
@@ -96,12 +96,12 @@ impl RefusalRules {
         let unreachable_for = self.unreachable.update(is_a_peer_current && own.is_leader_unreachable, now);
 
         let is_stale = own.staleness >= election_max;
-        let limit = election_min + own.peer_write_time * WRITE_TIME_FACTOR;
+        let grace_period = election_min + own.peer_write_time * WRITE_TIME_FACTOR;
         if is_stale && !own.reaches_quorum && !self.awaits_start_of_peers(own, now) {
             Some(Refusal::CutOff)
-        } else if is_stale && behind_for >= limit {
+        } else if is_stale && behind_for >= grace_period {
             Some(Refusal::Behind)
-        } else if unreachable_for >= limit + heartbeat * REPLACEMENT_HEARTBEATS {
+        } else if unreachable_for >= grace_period + heartbeat * REPLACEMENT_HEARTBEATS {
             Some(Refusal::LeaderUnreachable)
         } else {
             None
@@ -122,6 +122,7 @@ struct ConditionTimer {
 }
 
 impl ConditionTimer {
+    /// Records whether the condition holds `now`, and returns for how long it has held.
     fn update(&mut self, holds: bool, now: Instant) -> Duration {
         if !holds {
             self.since = None;
@@ -152,41 +153,42 @@ mod tests {
     fn first_refusal(healthy_ms: u64, fault: impl Fn(u64) -> Observation) -> Option<(Refusal, u64)> {
         let start = Instant::now();
         let mut rules = RefusalRules::new(Timing::default(), start);
-        for at in (0..healthy_ms).step_by(100) {
-            assert_eq!(rules.observe(&HEALTHY, start + ms(at)), None);
+        for at_ms in (0..healthy_ms).step_by(100) {
+            assert_eq!(rules.observe(&HEALTHY, start + ms(at_ms)), None);
         }
-        for at in (0..20_000).step_by(100) {
-            if let Some(refusal) = rules.observe(&fault(at), start + ms(healthy_ms + at)) {
-                return Some((refusal, at));
+        for at_ms in (0..20_000).step_by(100) {
+            if let Some(refusal) = rules.observe(&fault(at_ms), start + ms(healthy_ms + at_ms)) {
+                return Some((refusal, at_ms));
             }
         }
         None
     }
 
-    fn without_leader(at: u64) -> Observation {
-        let staleness = ms(300 + at);
-        Observation { staleness, peer_staleness: staleness, is_leader_unreachable: at >= 800, ..HEALTHY }
+    fn without_leader(at_ms: u64) -> Observation {
+        let staleness = ms(300 + at_ms);
+        Observation { staleness, peer_staleness: staleness, is_leader_unreachable: at_ms >= 800, ..HEALTHY }
     }
 
     #[test]
     fn refuses_within_three_seconds_of_a_fault_of_this_node() {
-        let cut_off = |at: u64| Observation { reaches_quorum: at < 2_000, ..without_leader(at) };
+        let cut_off = |at_ms: u64| Observation { reaches_quorum: at_ms < 2_000, ..without_leader(at_ms) };
         assert_eq!(first_refusal(5_000, cut_off), Some((Refusal::CutOff, 2_000)));
-        let stalled_disk = |at: u64| Observation { staleness: ms(300 + at), ..HEALTHY };
+        let stalled_disk = |at_ms: u64| Observation { staleness: ms(300 + at_ms), ..HEALTHY };
         assert_eq!(first_refusal(5_000, stalled_disk), Some((Refusal::Behind, 1_700)));
-        let one_way_link = |at: u64| Observation { is_leader_unreachable: at >= 1_000, ..HEALTHY };
+        let one_way_link = |at_ms: u64| Observation { is_leader_unreachable: at_ms >= 1_000, ..HEALTHY };
         assert_eq!(first_refusal(5_000, one_way_link), Some((Refusal::LeaderUnreachable, 2_500)));
     }
 
     #[test]
     fn waits_while_no_other_node_would_do_better() {
         assert_eq!(first_refusal(5_000, without_leader), None);
-        let uncallable_leader = |at: u64| Observation { is_leader_unreachable: (700..1_900).contains(&at), ..HEALTHY };
+        let uncallable_leader =
+            |at_ms: u64| Observation { is_leader_unreachable: (700..1_900).contains(&at_ms), ..HEALTHY };
         assert_eq!(first_refusal(5_000, uncallable_leader), None);
         // The new leader is current 1.5 s before this node.
-        let slow_disks = |at: u64| match at {
-            ..6_000 => without_leader(at),
-            6_000..7_500 => Observation { staleness: ms(at), peer_write_time: ms(500), ..HEALTHY },
+        let slow_disks = |at_ms: u64| match at_ms {
+            ..6_000 => without_leader(at_ms),
+            6_000..7_500 => Observation { staleness: ms(at_ms), peer_write_time: ms(500), ..HEALTHY },
             _ => HEALTHY,
         };
         assert_eq!(first_refusal(5_000, slow_disks), None);

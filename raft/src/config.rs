@@ -27,7 +27,7 @@ pub enum BootstrapMode {
     Never,
 }
 
-/// When a small report is acknowledged, unless its caller asks for the commit.
+/// When a small report is acknowledged, unless its caller asks to wait for the commit.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum DefaultAck {
     /// After its commit. Only removals are acknowledged earlier.
@@ -43,18 +43,18 @@ pub struct Timing {
     pub heartbeat: Duration,
     /// Time after which followers replace a leader that is silent or doesn't answer, unless their disks are slow.
     pub election_min: Duration,
-    /// Lease of the leader, and the duration of a stalled log write after which the leader hands over.
+    /// Duration of the leader's lease. A leader also hands over when a log write stalls for this long.
     pub election_max: Duration,
     /// Time limit for a batch to be committed and applied on this node.
     pub propose_timeout: Duration,
-    /// Interval of the sweeps, which remove expired entries.
+    /// Interval of the sweeps, which remove expired index entries.
     pub sweep_interval: Duration,
     /// Interval of the audits, in which each node compares the digest of its index with the leader's.
     pub audit_interval: Duration,
     /// Staleness above which this node is not ready, if it knows of a fresher peer.
     pub max_staleness: Duration,
     /// Time after which the leader hides a registered engine that doesn't report. As in the flag, 0 selects
-    /// the default TTL of entries.
+    /// the default TTL of index entries.
     pub replica_timeout: Duration,
 }
 
@@ -86,8 +86,8 @@ pub struct Limits {
     pub snapshot_log_entries: Option<u64>,
     /// Number of log entries that are kept before the last snapshot, so that a peer can catch up after a short absence.
     pub keep_log_entries: u64,
-    /// A snapshot in progress keeps a *pre-image*, the old value, of each entry that changes. It is aborted and retried
-    /// when the pre-images exceed both this number and half of all entries.
+    /// A snapshot in progress keeps a *pre-image*, the old value, of each index entry that changes. It is aborted and
+    /// retried when the pre-images exceed both this number and half of all index entries.
     pub snapshot_preimage_entries: usize,
     /// Free bytes of the disk below which this node rejects writes. `None`: space for one snapshot and two log records
     /// (docs/index/storage.md). 0: no reserve.

@@ -2,6 +2,7 @@
 //!
 //! The disk is *low* when its free space is below the *reserve*. The node then neither accepts nor proposes log
 //! entries, but still answers lookups. If the disk fills up nevertheless, the log fails and must be reopened.
+//! Unlike such a *log failure*, a *failed disk* is permanent: the node runs without it until the process ends.
 
 use crate::node_status::DiskCondition;
 use prefixd_storage::RejoinHelp;
@@ -47,11 +48,11 @@ pub(crate) struct DiskSpace {
     is_low: AtomicBool,
     /// True if this node leads with a low disk, and the disks of all voters that answer are low too.
     no_peer_has_space: AtomicBool,
-    failures: watch::Sender<LogFailures>,
+    log_failures: watch::Sender<LogFailures>,
     /// The number of failures at the time when the log was last reopened. The log is closed while there are more.
     recovered_failures: AtomicU64,
     /// The problem for operators, once the condition is [`DiskCondition::Failed`].
-    fatal_problem: OnceLock<String>,
+    permanent_problem: OnceLock<String>,
 }
 
 impl DiskSpace {
@@ -61,9 +62,9 @@ impl DiskSpace {
             reserve_bytes: AtomicU64::new(0),
             is_low: AtomicBool::new(false),
             no_peer_has_space: AtomicBool::new(false),
-            failures: watch::Sender::default(),
+            log_failures: watch::Sender::default(),
             recovered_failures: AtomicU64::new(0),
-            fatal_problem: OnceLock::new(),
+            permanent_problem: OnceLock::new(),
         }
     }
 
@@ -81,7 +82,7 @@ impl DiskSpace {
         true
     }
 
-    /// True below the reserve.
+    /// True from when the free space falls below the reserve until it reaches [`resume_free_bytes`].
     pub(crate) fn is_low(&self) -> bool {
         self.is_low.load(Relaxed)
     }
@@ -96,7 +97,7 @@ impl DiskSpace {
 
     /// Records that the log failed on a full disk. Called by the log's thread before anyone else learns of the failure.
     pub(crate) fn record_disk_full(&self, why: String) {
-        self.failures.send_modify(|failures| {
+        self.log_failures.send_modify(|failures| {
             failures.count += 1;
             failures.last_message = why;
         });
@@ -104,24 +105,24 @@ impl DiskSpace {
 
     /// Waits until the log has failed on a full disk and must be reopened.
     pub(crate) async fn wait_for_disk_full(&self) {
-        let mut failures = self.failures.subscribe();
+        let mut failures = self.log_failures.subscribe();
         // Can't fail, since `self` holds the sender.
         _ = failures.wait_for(|failures| failures.count != self.recovered_failures.load(SeqCst)).await;
     }
 
     pub(crate) fn log_failures(&self) -> LogFailures {
-        self.failures.borrow().clone()
+        self.log_failures.borrow().clone()
     }
 
-    /// Records that the log is open again. `failures` is [`LogFailures::count`] from before the attempt, so that a
-    /// failure during the attempt stays pending.
-    pub(crate) fn record_reopened(&self, failures: u64) {
-        self.recovered_failures.store(failures, SeqCst);
+    /// Records that the log is open again. `failure_count` is [`LogFailures::count`] from before the attempt, so that
+    /// a failure during the attempt stays pending.
+    pub(crate) fn record_reopened(&self, failure_count: u64) {
+        self.recovered_failures.store(failure_count, SeqCst);
     }
 
     /// True from a failure of the log on a full disk until it is open again.
     pub(crate) fn is_reopening(&self) -> bool {
-        self.failures.borrow().count != self.recovered_failures.load(SeqCst)
+        self.log_failures.borrow().count != self.recovered_failures.load(SeqCst)
     }
 
     /// Number of failures from which the log has recovered by being reopened.
@@ -136,13 +137,13 @@ impl DiskSpace {
              check the data directory and its disk, and then restart this node",
             RejoinHelp::strip(why)
         );
-        if self.fatal_problem.set(problem.clone()).is_ok() {
+        if self.permanent_problem.set(problem.clone()).is_ok() {
             tracing::error!("{problem}");
         }
     }
 
     pub(crate) fn has_failed(&self) -> bool {
-        self.fatal_problem.get().is_some()
+        self.permanent_problem.get().is_some()
     }
 
     /// Free bytes at the last measurement; `None` before the first.
@@ -170,17 +171,17 @@ impl DiskSpace {
     pub(crate) fn problem(&self) -> Option<String> {
         match self.condition() {
             DiskCondition::Ok => None,
-            DiskCondition::Failed => self.fatal_problem.get().cloned(),
+            DiskCondition::Failed => self.permanent_problem.get().cloned(),
             DiskCondition::Low => Some(format!(
-                "the disk is low on space: {} bytes free, the reserve is {} (--disk-reserve-bytes); writes resume at {} \
-                 bytes free",
+                "the disk is low on space: {} bytes free, the reserve is {} (--disk-reserve-bytes); writes resume at \
+                 {} bytes free",
                 self.free_bytes.load(Relaxed),
                 self.reserve_bytes(),
                 resume_free_bytes(self.reserve_bytes())
             )),
             DiskCondition::Reopening => Some(format!(
                 "the disk was full and the log is being reopened: {}",
-                self.failures.borrow().last_message
+                self.log_failures.borrow().last_message
             )),
         }
     }
@@ -199,9 +200,10 @@ mod tests {
             (true, 1_000, 1_000, true),
             (true, 1_124, 1_000, true),
             (true, 1_125, 1_000, false),
-            // never without a reserve
+            // Without a reserve, the disk is never low.
             (false, 0, 0, false),
             (true, 0, 0, false),
+            // The margin saturates.
             (true, u64::MAX, u64::MAX, false),
         ];
         for (was_low, free, reserve, expected) in cases {
@@ -220,8 +222,10 @@ mod tests {
     #[test]
     fn reports_a_problem_until_it_is_resolved() {
         let disk = DiskSpace::new();
-        assert_eq!((disk.condition(), disk.problem()), (DiskCondition::Ok, None));
-        assert!(disk.update(10, 100) && !disk.update(20, 100));
+        assert_eq!(disk.condition(), DiskCondition::Ok);
+        assert_eq!(disk.problem(), None);
+        assert!(disk.update(10, 100), "the disk becomes low");
+        assert!(!disk.update(20, 100), "the disk stays low");
         assert!(disk.problem().is_some_and(|problem| problem.contains("20 bytes free, the reserve is 100")));
         disk.record_disk_full("ENOSPC".into());
         assert_eq!(disk.condition(), DiskCondition::Reopening);
@@ -229,7 +233,8 @@ mod tests {
         disk.record_reopened(1);
         assert!(disk.is_reopening(), "the log failed again meanwhile");
         disk.record_reopened(2);
-        assert!(disk.update(200, 100));
-        assert_eq!((disk.condition(), disk.reopenings()), (DiskCondition::Ok, 2));
+        assert!(disk.update(200, 100), "the disk is no longer low");
+        assert_eq!(disk.condition(), DiskCondition::Ok);
+        assert_eq!(disk.reopenings(), 2);
     }
 }

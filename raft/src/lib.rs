@@ -52,7 +52,7 @@ pub use node::stop::ReleaseError;
 pub use node_status::{DiskCondition, Histogram, NodeFigures, NodeStatus, Role};
 pub use recovery::assessment::{PeerLiveness, RecoveryAssessment};
 pub use recovery::{backup, recover};
-pub use state::change_history::{EntryChanges, LatestChanges};
+pub use state::change_history::{EntryChanges, HistoryPage};
 pub use state::dropped_reports::Producer;
 pub use transport::peer_error::PeerError;
 pub use write::early_acks::EarlyAck;

@@ -17,7 +17,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// False for a founder until a leader has recorded its address. The log stores a missing address as `""`.
+    /// False for an initial member until a leader has recorded its address. The log stores a missing one as `""`.
     pub fn has_addr(&self) -> bool {
         !self.addr.is_empty()
     }

@@ -55,10 +55,10 @@ async fn notices_that_a_leader_replaces_committed_entries() {
     log.store().append(records, Box::new(|done| done.unwrap())).unwrap();
     log.save_committed(Some(id(3))).await.unwrap();
     log.truncate_after(Some(id(3))).await.unwrap();
-    assert_eq!(log.replaced_committed(), None, "entries that were never committed may go");
+    assert_eq!(log.first_lost_commit_index(), None, "entries that were never committed may go");
     log.truncate_after(Some(id(2))).await.unwrap();
     log.truncate_after(Some(id(1))).await.unwrap();
-    assert_eq!(log.replaced_committed(), Some(3));
+    assert_eq!(log.first_lost_commit_index(), Some(3));
 }
 
 pub(crate) fn config(dir: &Path) -> NodeConfig {

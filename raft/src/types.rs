@@ -146,7 +146,7 @@ pub(crate) fn log_id_from_wire(pos: Option<wire::LogPos>) -> Option<LogId> {
 }
 
 /// All members, learners included, sorted by name.
-fn members_of(membership: &Membership) -> Vec<Member> {
+pub(crate) fn members_of(membership: &Membership) -> Vec<Member> {
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
     let mut members: Vec<Member> = membership
         .nodes()

@@ -1,6 +1,6 @@
-//! Log replication over a stream: the leader sends the next request before the last one is answered. So a follower
-//! learns about a commit while its disk still writes the entries after it. This is the leader's end; the follower's
-//! is in [`crate::node::peer_server`].
+//! Pipelined log replication: the leader sends a request without waiting for the previous answer, so that a follower
+//! learns about a commit while its disk is still writing later entries. This is the leader's end of the stream; the
+//! follower's end is in [`crate::node::peer_server`].
 //!
 //! If the first request has no entries, it is a heartbeat or probe, and is sent as a single call on another
 //! connection.
@@ -10,7 +10,7 @@ use crate::transport::channels::Purpose;
 use crate::types::{LogId, TypeConfig};
 use futures::{Stream, StreamExt, stream};
 use openraft::OptionalSend;
-use openraft::base::{BoxFuture, BoxStream};
+use openraft::base::BoxStream;
 use openraft::error::RPCError;
 use openraft::network::{RPCOption, stream_append_sequential};
 use openraft::raft::{AppendEntriesRequest, AppendResult};
@@ -52,7 +52,7 @@ impl PendingRequest {
 /// The sending half of a stream.
 struct Sending<S> {
     /// Requests from openraft.
-    input: S,
+    requests: S,
     to_peer: mpsc::Sender<wire::AppendEntriesRequest>,
 }
 
@@ -68,37 +68,32 @@ struct Session<'s, S> {
     waiting_since: Instant,
 }
 
-/// Sends requests as they come. The time limit of a request begins when the one before it is answered.
-pub(crate) fn append<'s, S>(
-    link: &'s mut PeerLink,
-    mut input: S,
-    option: RPCOption,
-) -> BoxFuture<'s, AnswerStreamResult<'s>>
+/// Opens a stream that sends `requests` as they come, and returns its answers. The time limit of a request begins when
+/// the previous request is answered.
+pub(crate) async fn open<'s, S>(link: &'s mut PeerLink, mut requests: S, option: RPCOption) -> AnswerStreamResult<'s>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
 {
-    Box::pin(async move {
-        let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
-        if first.entries.is_empty() {
-            // The answers end after this request, and the rest of `input` is not sent.
-            return stream_append_sequential(link, stream::iter([first]), option).await;
-        }
-        let (to_peer, outgoing) = mpsc::channel(MAX_IN_FLIGHT);
-        let message = append_to_wire(&link.network.me, link.target, &first)?;
-        let timeout = link.append_timeout(&message);
-        let pending = VecDeque::from([PendingRequest::new(&first, timeout)]);
-        // Can't fail: the channel has room for all unanswered requests.
-        _ = to_peer.try_send(message);
-        let mut client = link.client(Purpose::Raft)?;
-        let answers = match tokio::time::timeout(timeout, client.stream_append(ReceiverStream::new(outgoing))).await {
-            Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return Err(link.record_error_status(CALL_NAME, &status).into()),
-            Err(_) => return Err(link.record_timeout(CALL_NAME, timeout).into()),
-        };
-        let sending = Some(Sending { input, to_peer });
-        let session = Session { link, sending, answers, pending, waiting_since: Instant::now() };
-        Ok(session.into_stream())
-    })
+    let Some(first) = requests.next().await else { return Ok(stream::empty().boxed()) };
+    if first.entries.is_empty() {
+        // The answers end after this request, and the rest of `requests` is not sent.
+        return stream_append_sequential(link, stream::iter([first]), option).await;
+    }
+    let (to_peer, outgoing) = mpsc::channel(MAX_IN_FLIGHT);
+    let message = append_to_wire(&link.network.me, link.target, &first)?;
+    let timeout = link.append_timeout(&message);
+    let pending = VecDeque::from([PendingRequest::new(&first, timeout)]);
+    // Can't fail: the channel has room for all unanswered requests.
+    _ = to_peer.try_send(message);
+    let mut client = link.client(Purpose::Raft)?;
+    let answers = match tokio::time::timeout(timeout, client.stream_append(ReceiverStream::new(outgoing))).await {
+        Ok(Ok(response)) => response.into_inner(),
+        Ok(Err(status)) => return Err(link.record_error_status(CALL_NAME, &status).into()),
+        Err(_) => return Err(link.record_timeout(CALL_NAME, timeout).into()),
+    };
+    let sending = Some(Sending { requests, to_peer });
+    let session = Session { link, sending, answers, pending, waiting_since: Instant::now() };
+    Ok(session.into_stream())
 }
 
 impl<'s, S> Session<'s, S>
@@ -125,7 +120,7 @@ where
     async fn next_answer(&mut self) -> Option<Answer> {
         while !self.is_finished() {
             let may_send = self.sending.is_some() && self.pending.len() < MAX_IN_FLIGHT;
-            let next_request = async { self.sending.as_mut()?.input.next().await };
+            let next_request = async { self.sending.as_mut()?.requests.next().await };
             let oldest_timed_out = async {
                 let timeout = self.pending.front()?.timeout;
                 tokio::time::sleep_until(self.waiting_since + timeout).await;
@@ -174,7 +169,7 @@ where
         self.waiting_since = Instant::now();
         link.record_answer();
         if request.has_entries {
-            link.record_accepted();
+            link.record_has_space();
         }
         Ok(link.decode_append_answer(&message, request.prev, request.last)?)
     }

@@ -19,9 +19,9 @@ use std::time::Duration;
 
 /// Maximum number of log entries in one AppendEntries request, in addition to the limit in bytes.
 const MAX_APPEND_ENTRIES: u64 = 1_024;
-/// Time limit for all tasks of a stopped instance to release the index.
+/// Time limit for each phase of a stop: openraft's shutdown, and then the wait until no task uses the index.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Interval at which a stop checks whether the index is released.
+/// Interval at which a stop checks whether any task still uses the index.
 const STOP_POLL: Duration = Duration::from_millis(5);
 /// openraft's time limit for the installation of a snapshot.
 const INSTALL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,7 +43,7 @@ pub(crate) enum StartRaftError {
 #[error("a stopped Raft instance does not release the index")]
 pub(crate) struct StopTimedOut;
 
-/// The running Raft instance, if any, with the identity that it uses.
+/// Starts and stops Raft instances, and holds the running instance with this node's identity in it.
 #[derive(Default)]
 pub(crate) struct RaftInstance {
     current: ArcSwapOption<(Arc<PeerIdentity>, Raft)>,
@@ -96,7 +96,7 @@ impl RaftInstance {
 
 /// Returns openraft's configuration, which the simulation uses too.
 pub(crate) fn config(timing: &Timing) -> openraft::Config {
-    let millis = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
+    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     openraft::Config {
         cluster_name: "prefixd".into(),
         heartbeat_interval: millis(timing.heartbeat),
@@ -114,7 +114,7 @@ pub(crate) fn config(timing: &Timing) -> openraft::Config {
         // that openraft allows: a lease and an election timeout.
         quorum_loss_probe_interval: Some(millis(timing.election_max * 2)),
         // Followers receive entries while the leader's own disk still writes them. A leader that resumed its old term
-        // after a restart could therefore reuse an index of that term for a different entry.
+        // after a restart could therefore reuse a log index of that term for a different entry.
         enable_leader_restore: Some(false),
         ..openraft::Config::default()
     }

@@ -23,30 +23,30 @@ struct OperationPanicked(#[source] tokio::task::JoinError);
 #[derive(Clone)]
 pub(crate) struct RaftLog {
     store: Arc<dyn LogStore>,
-    replaced_committed: Arc<OnceLock<u64>>,
+    first_lost_commit_index: Arc<OnceLock<u64>>,
 }
 
 impl RaftLog {
     pub(crate) fn new(store: Arc<dyn LogStore>) -> Self {
-        Self { store, replaced_committed: Arc::default() }
+        Self { store, first_lost_commit_index: Arc::default() }
     }
 
-    /// Same log on a newly opened store. Tasks of the last Raft instance keep the store that failed.
+    /// Returns the same log on a newly opened store. Tasks of the previous Raft instance keep the store that failed.
     pub(crate) fn with_store(&self, store: Arc<dyn LogStore>) -> Self {
         Self { store, ..self.clone() }
     }
 
     /// Index of the first committed entry that a leader replaced since the start. That happens only if the cluster
     /// has lost committed entries.
-    pub(crate) fn replaced_committed(&self) -> Option<u64> {
-        self.replaced_committed.get().copied()
+    pub(crate) fn first_lost_commit_index(&self) -> Option<u64> {
+        self.first_lost_commit_index.get().copied()
     }
 
     pub(crate) fn store(&self) -> &Arc<dyn LogStore> {
         &self.store
     }
 
-    async fn blocking<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         call: impl FnOnce(&dyn LogStore) -> Result<T, LogError> + Send + 'static,
     ) -> io::Result<T> {
@@ -60,7 +60,7 @@ impl RaftLog {
     async fn read(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let records = match self.store.read_from_memory(start..end, max_bytes) {
             Some(records) => records,
-            None => self.blocking(move |store| store.read(start..end, max_bytes)).await?,
+            None => self.run_blocking(move |store| store.read(start..end, max_bytes)).await?,
         };
         records.into_iter().map(entry_codec::from_record).collect()
     }
@@ -128,7 +128,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
 
     async fn save_vote(&mut self, vote: &RaftVote) -> Result<(), io::Error> {
         let vote = stored_vote(vote);
-        self.blocking(move |store| store.save_vote(vote)).await
+        self.run_blocking(move |store| store.save_vote(vote)).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
@@ -139,8 +139,8 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         // openraft can't start with a commit index beyond the end of the log. The leader will send the index again.
         let state = self.store.state();
-        let is_in_log = state.committed.map(|pos| pos.index) <= state.last.map(|pos| pos.index);
-        Ok(state.committed.filter(|_| is_in_log).map(log_id))
+        let Some(last) = state.last else { return Ok(None) };
+        Ok(state.committed.filter(|committed| committed.index <= last.index).map(log_id))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
@@ -159,7 +159,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
             return self.store.append(records, done).map_err(io::Error::other);
         }
         // The log's queue is full. `append` then blocks as backpressure, which must not stall an async thread.
-        self.blocking(move |store| store.append(records, done)).await
+        self.run_blocking(move |store| store.append(records, done)).await
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
@@ -173,13 +173,13 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
                 index = first_removed,
                 "the leader replaces a log entry that was committed: another node runs with an older copy of its disk"
             );
-            self.replaced_committed.get_or_init(|| first_removed);
+            self.first_lost_commit_index.get_or_init(|| first_removed);
         }
-        self.blocking(move |store| store.truncate_after(last_kept)).await
+        self.run_blocking(move |store| store.truncate_after(last_kept)).await
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
         let upto = log_pos(&upto);
-        self.blocking(move |store| store.purge(upto)).await
+        self.run_blocking(move |store| store.purge(upto)).await
     }
 }

@@ -77,7 +77,7 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         let mut client = self.client(purpose)?;
         let answer = self.call(timeout, "append", client.append_entries(request)).await?;
         if !rpc.entries.is_empty() {
-            self.record_accepted();
+            self.record_has_space();
         }
         let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
         self.decode_append_answer(&answer, rpc.prev_log_id, last).map_err(Into::into)
@@ -87,7 +87,7 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        append_stream::append(self, input, option)
+        Box::pin(append_stream::open(self, input, option))
     }
 
     async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, _option: RPCOption) -> VoteResult {
@@ -119,7 +119,7 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
             answer = transfer => answer?,
             closed = cancel => return Err(closed.into()),
         };
-        self.record_accepted();
+        self.record_has_space();
         let vote = vote_from_wire(answer.vote).ok_or_else(|| self.missing_field_error("a vote"))?;
         Ok(SnapshotResponse::new(vote))
     }

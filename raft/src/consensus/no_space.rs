@@ -8,20 +8,20 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 /// Metadata key that marks a status as "no disk space". tonic uses the same code for other errors.
-const NO_SPACE: &str = "prefixd-no-room";
+const NO_SPACE_KEY: &str = "prefixd-no-room";
 /// Time after which a rejection that was not repeated is ignored.
 const REJECTION_TTL: Duration = Duration::from_secs(3);
 
 /// The status with which a node rejects log entries for lack of disk space.
 pub(crate) fn no_space_status(why: &str) -> Status {
     let mut status = Status::resource_exhausted(why);
-    status.metadata_mut().insert(NO_SPACE, MetadataValue::from_static("1"));
+    status.metadata_mut().insert(NO_SPACE_KEY, MetadataValue::from_static("1"));
     status
 }
 
 /// True for a status made by [`no_space_status`].
 pub(crate) fn is_no_space(status: &Status) -> bool {
-    status.code() == Code::ResourceExhausted && status.metadata().contains_key(NO_SPACE)
+    status.code() == Code::ResourceExhausted && status.metadata().contains_key(NO_SPACE_KEY)
 }
 
 /// Peers that rejected log entries for lack of space, with the time of the last rejection.
@@ -30,16 +30,16 @@ pub(crate) struct PeersWithoutSpace(Mutex<BTreeMap<u64, Instant>>);
 
 impl PeersWithoutSpace {
     /// Records a rejection. Returns true if it is the peer's first since it last accepted entries.
-    pub(crate) fn record_rejection(&self, peer: u64, now: Instant) -> bool {
+    pub(crate) fn record_no_space(&self, peer: u64, now: Instant) -> bool {
         self.0.lock().insert(peer, now).is_none()
     }
 
     /// Records that the peer accepted entries. Returns true if that ends a series of rejections.
-    pub(crate) fn record_accepted(&self, peer: u64) -> bool {
+    pub(crate) fn record_has_space(&self, peer: u64) -> bool {
         self.0.lock().remove(&peer).is_some()
     }
 
-    /// Number of these peers with a recent rejection.
+    /// Returns how many of `peers` have rejected entries within [`REJECTION_TTL`].
     pub(crate) fn count(&self, peers: impl Iterator<Item = u64>, now: Instant) -> usize {
         let rejections = self.0.lock();
         let is_recent = |at: &Instant| now.saturating_duration_since(*at) < REJECTION_TTL;
@@ -65,10 +65,14 @@ mod tests {
 
     #[test]
     fn forgets_rejections_that_are_not_repeated() {
-        let (peers, now) = (PeersWithoutSpace::default(), Instant::now());
-        assert!(peers.record_rejection(1, now) && !peers.record_rejection(1, now) && peers.record_rejection(2, now));
+        let peers = PeersWithoutSpace::default();
+        let now = Instant::now();
+        assert!(peers.record_no_space(1, now));
+        assert!(!peers.record_no_space(1, now));
+        assert!(peers.record_no_space(2, now));
         assert_eq!(peers.count([1, 2, 3].into_iter(), now), 2);
-        assert!(peers.record_accepted(2) && !peers.record_accepted(2));
+        assert!(peers.record_has_space(2));
+        assert!(!peers.record_has_space(2));
         assert_eq!(peers.count([1, 2, 3].into_iter(), now), 1);
         assert_eq!(peers.count([1, 2, 3].into_iter(), now + REJECTION_TTL), 0);
     }

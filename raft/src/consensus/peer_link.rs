@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-/// The kinds of failed calls, from the less to the more serious.
+/// The kinds of failed calls, in ascending order of severity.
 #[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FailureKind {
     /// A timeout or a broken connection, for example.
@@ -42,7 +42,7 @@ pub(crate) struct Network {
     pub(crate) call_timeout: Duration,
     /// Peers whose last call failed, with the most serious failure that was logged since their last answer.
     pub(crate) unreachable: Arc<Mutex<BTreeMap<u64, FailureKind>>>,
-    /// Peers that refuse log entries because their disk is full.
+    /// Peers that reject log entries because their disk is full.
     pub(crate) peers_without_space: Arc<PeersWithoutSpace>,
     /// Remembers the votes that peers grant.
     pub(crate) disk_history: Arc<DiskHistory>,
@@ -110,6 +110,11 @@ impl PeerLink {
             _ => FailureKind::Transient,
         };
         let why = describe_error(status);
+        if failure == FailureKind::Refused {
+            // The connection may lead to another node by now, so the next call connects again.
+            let addr = self.network.dialer.addr(&self.node.name, &self.node.addr);
+            self.network.dialer.forget(&addr);
+        }
         self.record_failure(call_name, failure, &why);
         self.call_error(call_name, why)
     }
@@ -126,14 +131,8 @@ impl PeerLink {
         Unreachable::new(&AnyError::error(format!("{call_name} to {} ({}): {why}", self.node.name, self.target)))
     }
 
-    /// Drops the connection after a refusal. Logs the failure, unless an equally or more serious failure was logged
-    /// since the peer's last answer.
+    /// Marks the peer as unreachable. Logs the failure if it is the first or the worst since the peer's last answer.
     fn record_failure(&self, call_name: &'static str, failure: FailureKind, why: &str) {
-        if failure == FailureKind::Refused {
-            // The connection may lead to another node by now, so the next call connects again.
-            let addr = self.network.dialer.addr(&self.node.name, &self.node.addr);
-            self.network.dialer.forget(&addr);
-        }
         let mut unreachable = self.network.unreachable.lock();
         if unreachable.get(&self.target).is_none_or(|logged| failure > *logged) {
             unreachable.insert(self.target, failure);
@@ -142,9 +141,9 @@ impl PeerLink {
         }
     }
 
-    /// Records that the peer refuses entries because its disk is full.
+    /// Records that the peer rejects entries because its disk is full.
     fn record_no_space(&self, status: &Status) {
-        if self.network.peers_without_space.record_rejection(self.target, Instant::now()) {
+        if self.network.peers_without_space.record_no_space(self.target, Instant::now()) {
             tracing::warn!(
                 peer = self.node.name,
                 why = status.message(),
@@ -154,8 +153,8 @@ impl PeerLink {
     }
 
     /// Records that the peer had the disk space for log entries or a snapshot.
-    pub(crate) fn record_accepted(&self) {
-        if self.network.peers_without_space.record_accepted(self.target) {
+    pub(crate) fn record_has_space(&self) {
+        if self.network.peers_without_space.record_has_space(self.target) {
             tracing::info!(peer = self.node.name, "peer accepts log entries again");
         }
     }

@@ -1,4 +1,7 @@
 //! Implements openraft's state machine on the apply thread and the snapshot store.
+//!
+//! A snapshot is read in *slices*, between which log entries are applied. To keep the snapshot consistent, the index
+//! retains a *pre-image*, the old value, of each index entry that changes meanwhile.
 
 use crate::state::apply_thread::{AppliedState, ApplyHandle, SliceError, SnapshotPoint};
 use crate::state::snapshot_codec::{self, SnapshotFile, blocking};
@@ -12,11 +15,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Log entries that are sent to the apply thread at once.
-const APPLY_ENTRIES: usize = 64;
+/// Maximum number of log entries that are sent to the apply thread at once.
+const LOG_ENTRIES_PER_BATCH: usize = 64;
 /// Index entries per slice of a snapshot.
 pub(crate) const SLICE_ENTRIES: usize = 4_096;
-/// Pause before a snapshot is started again because too many entries changed.
+/// Pause before a snapshot is started again because too many index entries changed.
 pub(crate) const RESTART_PAUSE: Duration = Duration::from_millis(200);
 /// Pause before a snapshot is started again after an error.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(5);
@@ -27,8 +30,7 @@ pub(crate) struct StateMachine {
     pub(crate) state: ApplyHandle,
     pub(crate) snapshots: Arc<SnapshotStore>,
     pub(crate) cluster_id: u128,
-    /// Number of entries that may change while a snapshot is written. An attempt that exceeds this
-    /// limit is repeated with twice the limit.
+    /// Initial limit on the pre-images of a snapshot. It doubles after each attempt that has too many changes.
     pub(crate) preimage_entries: usize,
     pub(crate) hash_seed: u64,
 }
@@ -44,7 +46,7 @@ where
     while let Some((entry, responder)) = entries.try_next().await? {
         batch.push(entry);
         responders.push(responder);
-        if batch.len() == APPLY_ENTRIES {
+        if batch.len() == LOG_ENTRIES_PER_BATCH {
             apply_batch(state, &mut batch, &mut responders).await?;
         }
     }
@@ -54,7 +56,7 @@ where
     Ok(())
 }
 
-/// Drains both lists, which have one element for each entry.
+/// Applies `entries`, and sends each reply to the responder at the same position. Drains both lists.
 async fn apply_batch<C: RaftTypeConfig<R = Reply>>(
     state: &ApplyHandle,
     entries: &mut Vec<Entry>,
@@ -137,7 +139,7 @@ pub(crate) struct SnapshotBuilder {
 
 impl SnapshotBuilder {
     /// Writes the index as it was at `point`, slice by slice. Blocking.
-    fn write(machine: &StateMachine, point: &SnapshotPoint) -> io::Result<Attempt> {
+    fn try_write(machine: &StateMachine, point: &SnapshotPoint) -> io::Result<Attempt> {
         let mut writer = machine.snapshots.begin().map_err(io::Error::other)?;
         loop {
             if machine.state.instance.is_cancelled() {
@@ -178,8 +180,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                 None => self.machine.state.begin_snapshot(preimage_entries).await?,
             };
             let machine = self.machine.clone();
-            let task_point = point.clone();
-            let attempt = blocking(move || Self::write(&machine, &task_point)).await;
+            let point_for_task = point.clone();
+            let attempt = blocking(move || Self::try_write(&machine, &point_for_task)).await;
             self.machine.state.end_snapshot(&point).await;
             if self.machine.state.instance.is_cancelled() {
                 return Err(instance_stopped());

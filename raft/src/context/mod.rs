@@ -32,8 +32,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The last known leader before the first election. No node has this id.
+/// Stands for `None` in the atomic `last_known_leader`. No node has this id.
 const NO_LEADER: u64 = 0;
+/// Number of election timeouts without contact after which the leader is considered unreachable.
+const MAX_SILENT_ELECTION_TIMEOUTS: u32 = 2;
 
 /// State that the components of a node share.
 pub(crate) struct Context {
@@ -44,7 +46,7 @@ pub(crate) struct Context {
     pub(crate) peer_statuses: PeerStatuses,
     pub(crate) running_peers: RunningPeers,
     pub(crate) disk_history: Arc<DiskHistory>,
-    /// Random id of this start.
+    /// Random id that distinguishes this run of the node from all others, even those on a copy of its disk.
     pub(crate) start_id: u64,
     /// Handle to the thread that applies the log to the index.
     pub(crate) state: ApplyHandle,
@@ -75,7 +77,7 @@ pub(crate) struct Context {
     pub(crate) stopped: CancellationToken,
     /// The message of the first fatal error. See [`crate::Node::failed`].
     pub(crate) fatal_error: watch::Sender<Option<String>>,
-    /// True if a peer rejected the data directory, because it is older than what the disk has acknowledged.
+    /// True if a peer rejected the data directory, because it lacks entries or votes that this node has acknowledged.
     disk_rejected: AtomicBool,
 }
 
@@ -147,9 +149,10 @@ impl Context {
 
     /// Why there is no Raft instance.
     pub(crate) fn no_raft_reason(&self) -> String {
-        // Before the node has joined a cluster, only a permanent failure of the disk is the reason.
-        let is_due_to_disk = self.identity.get().is_some() || self.disk_space.has_failed();
-        if is_due_to_disk && let Some(problem) = self.disk_space.problem() {
+        // A node that hasn't joined a cluster has no instance anyway, so a temporary disk problem isn't the cause.
+        let has_joined = self.identity.get().is_some();
+        let may_be_due_to_disk = has_joined || self.disk_space.has_failed();
+        if may_be_due_to_disk && let Some(problem) = self.disk_space.problem() {
             return problem;
         }
         format!("this node belongs to no cluster yet: {}", self.unready_reason().unwrap_or_default())
@@ -188,8 +191,8 @@ impl Context {
         std::mem::replace(&mut *self.unready_reason.lock(), reason)
     }
 
-    /// Reports a fatal error to the owner of the node, who waits on [`crate::Node::failed`]. Only the first error
-    /// counts, and none while the node stops.
+    /// Reports a fatal error to the owner of the node, who waits on [`crate::Node::failed`]. Does nothing if an
+    /// error was already reported or the node is stopping.
     pub(crate) fn fail(&self, why: String) {
         if self.stopping.is_cancelled() {
             return;
@@ -204,8 +207,8 @@ impl Context {
         });
     }
 
-    /// Records that a peer rejects this node's data directory.
-    pub(crate) fn reject_disk(&self, peer: &str, reason: &str) -> DiskRejected {
+    /// Records that a peer rejects this node's data directory, and returns the error to report.
+    pub(crate) fn record_disk_rejection(&self, peer: &str, reason: &str) -> DiskRejected {
         self.disk_rejected.store(true, Ordering::Relaxed);
         DiskRejected { peer: peer.to_owned(), reason: reason.to_owned(), data_dir: self.config.data_dir.clone() }
     }
@@ -225,8 +228,8 @@ impl Context {
         *self.leader_contact.lock()
     }
 
-    /// Time since the last message from a leader, or on the leader, since the last acknowledgment by a quorum. Counts
-    /// from the start of the node if there was none.
+    /// Time since the last message from a leader. On the leader itself, it is the time since a quorum last answered.
+    /// Before any such contact, it is the node's uptime.
     pub(crate) fn leader_silence(&self) -> Duration {
         let since_start = Duration::from_micros(self.state.published.mono_us());
         let Some((_, raft)) = self.raft() else { return since_start };
@@ -247,7 +250,8 @@ impl Context {
         let (_, raft) = self.raft()?;
         let leader = raft.metrics().borrow_watched().current_leader;
         // openraft goes on naming a leader that is gone, and a leader without a quorum names itself.
-        leader.filter(|_| self.leader_silence() <= self.config.timing.election_max * 2)
+        let max_silence = self.config.timing.election_max * MAX_SILENT_ELECTION_TIMEOUTS;
+        leader.filter(|_| self.leader_silence() <= max_silence)
     }
 
     pub(crate) fn set_last_known_leader(&self, id: u64) {
@@ -275,13 +279,15 @@ impl Context {
     }
 
     /// Ids and addresses of all voters except this node; `None` while Raft is not running.
+    ///
+    /// A voter without a known address is listed with an empty address, because it still counts toward the quorum.
     pub(crate) fn other_voters(&self) -> Option<Vec<(u64, String)>> {
         let metrics = self.metrics()?;
         let others = metrics.membership_config.membership().voter_ids().filter(|id| *id != metrics.id);
         Some(others.map(|id| (id, self.addr_of(&metrics, id).unwrap_or_default())).collect())
     }
 
-    /// Addresses of all peers by name: those of the peer list and the other members.
+    /// Addresses of all other members and configured peers, by name. A configured address takes precedence.
     pub(crate) fn peer_addrs(&self) -> BTreeMap<String, String> {
         let members = self.metrics().map(|metrics| current_members(&metrics)).unwrap_or_default();
         let members = members.into_iter().map(|member| {

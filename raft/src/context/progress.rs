@@ -30,12 +30,12 @@ impl Context {
         self.staleness.millis(Instant::now())
     }
 
-    /// Time since any peer was known to be current; [`Duration::MAX`] if none was.
+    /// Staleness of the [`FreshestPeer`]; [`Duration::MAX`] if no peer is known to have been current.
     pub(crate) fn peer_staleness(&self) -> Duration {
         self.freshest_peer.lock().map_or(Duration::MAX, |peer| peer.current_at.elapsed())
     }
 
-    /// Duration of the recent log writes of the peer that was current most recently.
+    /// Duration of the recent log writes of the [`FreshestPeer`]; zero if there is none.
     pub(crate) fn peer_write_time(&self) -> Duration {
         self.freshest_peer.lock().map_or(Duration::ZERO, |peer| peer.write_time)
     }
@@ -66,7 +66,7 @@ impl Context {
         addrs.into_keys().collect()
     }
 
-    /// Records as running each peer that has recently answered another peer.
+    /// Records which peers have recently answered another peer. They are running even if they don't answer this node.
     pub(crate) fn record_running_peers(&self) {
         let addrs = self.peer_addrs();
         let samples: Vec<_> = addrs.values().filter_map(|addr| self.peer_statuses.recent(addr)).collect();
@@ -125,7 +125,7 @@ impl Context {
                 continue;
             }
             self.record_answer(sample.status.node_id, sample.received_at);
-            if let Some(progress) = sample.status.progress.or_else(|| progress_of_older_leader(&sample.status)) {
+            if let Some(progress) = sample.status.progress.or_else(|| estimate_leader_progress(&sample.status)) {
                 self.record_progress(&progress, sample.asked_at);
             }
         }
@@ -139,6 +139,7 @@ impl Context {
         }
         self.staleness.advance(applied);
         // The only voter of a cluster applies each write before it acknowledges it, so no client can see it stale.
+        // If applying falls far behind, however, the measured staleness is reported.
         let keeps_up = Duration::from_millis(self.stale_ms()) < self.config.timing.election_min;
         let leads_alone = own_point.is_some() && self.other_voters().is_some_and(|others| others.is_empty());
         if leads_alone && keeps_up {
@@ -165,7 +166,7 @@ impl Context {
 
 /// Estimates the progress of a leader whose release doesn't send it, during a rolling upgrade. Such a leader is assumed
 /// to be current.
-fn progress_of_older_leader(status: &wire::PeerStatusResponse) -> Option<wire::Progress> {
+fn estimate_leader_progress(status: &wire::PeerStatusResponse) -> Option<wire::Progress> {
     let is_leader = status.has_leader && status.leader == Some(status.node_id);
     is_leader.then(|| wire::Progress { commit_index: status.committed_index, ..wire::Progress::default() })
 }

@@ -1,7 +1,7 @@
 //! Measures the *staleness* of this node: the time since its applied index was the leader's commit index.
 //!
 //! A [`CommitPoint`] pairs a moment with the commit index at that moment. Once the node has applied that index, the
-//! node was current at that moment. The leader makes commit points from its acknowledgments by a quorum. Other nodes
+//! node is *current* as of that moment. The leader creates a commit point when a quorum acknowledges it. Other nodes
 //! receive commit points in the answers to their own calls, and count the age from the start of the call. The staleness
 //! is therefore an upper bound, whatever delays the answer.
 //!
@@ -78,8 +78,11 @@ impl Staleness {
             return;
         }
         let pending = &mut points.pending;
-        // The new point supersedes those whose index is no lower. In a full queue, it replaces the newest point.
-        while pending.back().is_some_and(|last| last.index >= point.index) || pending.len() >= MAX_PENDING {
+        // An earlier point with the same or a higher index is redundant, because the new point is reached no later.
+        while pending.back().is_some_and(|last| last.index >= point.index) {
+            pending.pop_back();
+        }
+        if pending.len() >= MAX_PENDING {
             pending.pop_back();
         }
         pending.push_back(point);

@@ -15,8 +15,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Returns the opened log, or else a placeholder that refuses every write. An error means that the disk is full,
-/// and is recorded so that the log is opened later, unless `disk_space` is already marked as failed.
+/// Returns the opened log, or else a placeholder that refuses every write.
+///
+/// Unless the disk is already marked as failed, an error is recorded as a full disk, so that the log is opened later.
 pub(crate) fn log_or_placeholder(log: Result<RedbLog, impl Error>, disk_space: &DiskSpace) -> Arc<dyn LogStore> {
     let detail = match log {
         Ok(log) => return Arc::new(log),
@@ -67,14 +68,14 @@ pub(crate) async fn open(storage: &Storage, backoff: &mut Backoff) -> Result<(),
 async fn try_open(storage: &Storage) -> Result<RedbLog, ReopenError> {
     let dir = storage.context.config.data_dir.clone();
     let options = storage.log_options();
-    let (identity, log) = tokio::task::spawn_blocking(move || load(&dir, options)).await??;
+    let (identity, log) = tokio::task::spawn_blocking(move || record_start_and_open(&dir, options)).await??;
     storage.incarnation.store(identity.incarnation, Ordering::Relaxed);
     Ok(log)
 }
 
-/// Counts this start in the identity and opens the log, like [`prefixd_storage::DataDir::load`], but in a directory
-/// that this process has already locked. A failed attempt may count as a start too. Blocking.
-fn load(dir: &Path, options: LogOptions) -> Result<(Identity, RedbLog), DataDirError> {
+/// Increments the stored incarnation and opens the log, like [`prefixd_storage::DataDir::load`], but in a directory
+/// that this process has already locked. A failed attempt may increment the incarnation too. Blocking.
+fn record_start_and_open(dir: &Path, options: LogOptions) -> Result<(Identity, RedbLog), DataDirError> {
     let path = dir.join("identity");
     let Some(mut identity) = Identity::read(&path)? else {
         return Err(DataDirError::WrongState { path, problem: DirProblem::IdentityLost });
@@ -144,21 +145,24 @@ mod tests {
             Identity { cluster_id: Some(5), node_id: 7, incarnation: 3, store_uuid: 9, node_name: "n0".into() };
         let mut data_dir = DataDir::open(dir.path()).unwrap();
         data_dir.create(&identity, &LogOptions::new(9)).unwrap();
-        let (loaded, log) = load(dir.path(), LogOptions::new(9)).ok().unwrap();
-        assert_eq!((loaded.incarnation, data_dir.read_identity().unwrap().incarnation), (4, 4));
+        let (loaded, log) = record_start_and_open(dir.path(), LogOptions::new(9)).ok().unwrap();
+        assert_eq!(loaded.incarnation, 4);
+        assert_eq!(data_dir.read_identity().unwrap().incarnation, 4);
         drop(log);
         std::fs::remove_file(dir.path().join("log.redb")).unwrap();
-        let gone = load(dir.path(), LogOptions::new(9)).err().unwrap();
-        assert!(!gone.is_disk_full() && gone.to_string().contains("missing"));
+        let error = record_start_and_open(dir.path(), LogOptions::new(9)).err().unwrap();
+        assert!(!error.is_disk_full());
+        assert!(error.to_string().contains("missing"));
     }
 
     #[test]
     fn placeholder_log_rejects_writes_as_disk_full() {
         let disk_space = DiskSpace::new();
         let log = log_or_placeholder(Err(std::io::Error::other("no space")), &disk_space);
-        assert!(disk_space.is_reopening() && log.state() == LogState::default());
-        let refused = |error: LogError| matches!(&error, LogError::Failed(f) if f.kind == FailureKind::DiskFull);
-        assert!(refused(log.append(Vec::new(), Box::new(|_| {})).unwrap_err()));
-        assert!(refused(log.save_vote(Vote { term: 1, voted_for: Some(1), committed: false }).unwrap_err()));
+        assert!(disk_space.is_reopening());
+        assert_eq!(log.state(), LogState::default());
+        let is_disk_full = |error: LogError| matches!(&error, LogError::Failed(f) if f.kind == FailureKind::DiskFull);
+        assert!(is_disk_full(log.append(Vec::new(), Box::new(|_| {})).unwrap_err()));
+        assert!(is_disk_full(log.save_vote(Vote { term: 1, voted_for: Some(1), committed: false }).unwrap_err()));
     }
 }

@@ -39,7 +39,7 @@ pub(crate) async fn run(storage: Arc<Storage>) {
             storage.damaged_dirs.store(count, Ordering::Relaxed);
         }
         let watch = watch.clone();
-        let missing = run_check(move || watch.find_missing().cloned()).await.flatten();
+        let missing = run_check(move || watch.find_missing_or_replaced().map(ToOwned::to_owned)).await.flatten();
         if let Some(path) = missing {
             let help = RejoinHelp(&context.config.data_dir);
             context.fail(format!("{} was deleted or replaced while this node used it. {help}", path.display()));

@@ -35,7 +35,7 @@ pub enum OpenDiskError {
     MissingSnapshot(#[from] MissingSnapshot),
     #[error(transparent)]
     BootstrapState(#[from] DiskFailure),
-    /// Files are damaged, and a standalone node may not replace them, because it has had peers.
+    /// Files are damaged, and a standalone node must not replace them, because it has had peers.
     #[error(transparent)]
     DamagedWithPeers(Box<OpenDiskError>),
     /// Files are damaged, and a standalone node has failed to move them aside.
@@ -52,7 +52,7 @@ pub enum OpenDiskError {
 pub(super) enum OpenDiskErrorKind {
     /// Files are damaged or missing.
     Damaged,
-    /// The directory can't be read or written. Its content may be intact.
+    /// The directory can't be read or written, or has the format of a later release. Its content may be intact.
     Inaccessible,
     /// This node must leave the directory alone, and must not start.
     Refused,

@@ -69,18 +69,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_full_disk_does_not_end_the_process() {
+    fn every_failure_but_a_full_disk_is_fatal() {
         for kind in [FailureKind::DiskFull, FailureKind::Io, FailureKind::Corrupt, FailureKind::Panicked] {
             let callbacks = LogCallbacks::new();
             let failure = StorageFailure { kind, operation: "a sync".into(), detail: "it failed".into() };
             callbacks.options(7, &Limits::default()).on_fatal.into_iter().for_each(|on_fatal| on_fatal(&failure));
-            let is_reopening = callbacks.disk_space.is_reopening();
-            let is_fatal = callbacks.fatal_error.borrow().is_some();
-            assert_eq!(
-                (is_reopening, is_fatal),
-                (kind == FailureKind::DiskFull, kind != FailureKind::DiskFull),
-                "{kind:?}"
-            );
+            let is_disk_full = kind == FailureKind::DiskFull;
+            assert_eq!(callbacks.disk_space.is_reopening(), is_disk_full, "{kind:?}");
+            assert_eq!(callbacks.fatal_error.borrow().is_none(), is_disk_full, "{kind:?}");
         }
     }
 }

@@ -129,11 +129,11 @@ fn open_store(
     Ok(store)
 }
 
-/// Appends applied entries that are missing from the log.
+/// Appends applied entries that are missing from the log, and marks the log as committed up to `applied`.
 ///
 /// Entries may be applied that this disk never stored, because a quorum of others had them. They are appended again
 /// from memory, so that the log is never behind the applied index. If the log ends before the snapshot, it is purged
-/// up to the snapshot first: the purge after installing it was lost.
+/// up to the snapshot first, because the failed store has lost that purge.
 pub(crate) fn align_log_to_state(
     store: &impl LogStore,
     unconfirmed: Vec<LogRecord>,
@@ -145,10 +145,10 @@ pub(crate) fn align_log_to_state(
     {
         store.purge(snapshot)?;
     }
-    let next = store.state().last.map_or(0, |last| last.index + 1);
-    if next <= applied.index {
+    let next_index = store.state().last.map_or(0, |last| last.index + 1);
+    if next_index <= applied.index {
         let lost: Vec<LogRecord> =
-            unconfirmed.into_iter().filter(|record| (next..=applied.index).contains(&record.pos.index)).collect();
+            unconfirmed.into_iter().filter(|record| (next_index..=applied.index).contains(&record.pos.index)).collect();
         let (send, receive) = sync_channel(1);
         store.append(lost, Box::new(move |result| drop(send.send(result))))?;
         receive.recv().map_err(|_| ReopenError::Closed)??;
@@ -198,6 +198,7 @@ mod tests {
         dir
     }
 
+    /// Reopens the log of a node whose snapshot ends at index 3.
     fn reopened(dir: &tempfile::TempDir, unconfirmed: Vec<LogRecord>, applied: LogPos) -> Result<RedbLog, ReopenError> {
         open_store(dir.path().to_owned(), LogOptions::new(7), unconfirmed, Some(applied), Some(pos(3)))
     }
@@ -206,30 +207,24 @@ mod tests {
     fn appends_applied_records_that_were_never_written() {
         for (applied, last) in [(3, 5), (5, 5), (6, 6), (8, 8)] {
             let dir = log_of_five();
-            let log = reopened(&dir, records(4..=9), pos(applied)).ok().unwrap();
+            let log = reopened(&dir, records(4..=9), pos(applied)).unwrap();
             assert_eq!(log.state().last, Some(pos(last)), "applied {applied}");
             assert_eq!(log.read(1..100, usize::MAX).unwrap(), records(1..=last));
         }
     }
 
     #[test]
-    fn starts_behind_the_snapshot_when_the_purge_was_lost() {
+    fn starts_after_the_snapshot_when_the_purge_was_lost() {
         for (applied, first) in [(8, None), (10, Some(9))] {
             let dir = log_of_five();
-            let log = open_store(
-                dir.path().to_owned(),
-                LogOptions::new(7),
-                records(9..=12),
-                Some(pos(applied)),
-                Some(pos(8)),
-            )
-            .ok()
-            .unwrap();
+            let snapshot = Some(pos(8));
+            let applied = Some(pos(applied));
+            let log =
+                open_store(dir.path().to_owned(), LogOptions::new(7), records(9..=12), applied, snapshot).unwrap();
             let state = log.state();
-            assert_eq!(
-                (state.purged, state.last, state.committed),
-                (Some(pos(8)), Some(pos(applied)), Some(pos(applied)))
-            );
+            assert_eq!(state.purged, snapshot);
+            assert_eq!(state.last, applied);
+            assert_eq!(state.committed, applied);
             assert_eq!(log.read(0..100, usize::MAX).unwrap().first().map(|record| record.pos.index), first);
         }
     }
@@ -237,29 +232,29 @@ mod tests {
     #[test]
     fn fails_when_the_log_cannot_reach_the_applied_index() {
         let cases = [
-            (Vec::new(), pos(8)),
-            (records(6..=7), pos(8)),
-            (records(7..=8), pos(8)),
-            (Vec::new(), LogPos { term: 4, index: 4 }),
+            ("6 to 8 are missing", Vec::new(), pos(8)),
+            ("8 is missing", records(6..=7), pos(8)),
+            ("6 is missing", records(7..=8), pos(8)),
+            ("4 has another term", Vec::new(), LogPos { term: 4, index: 4 }),
         ];
-        for (unconfirmed, applied) in cases {
+        for (case, unconfirmed, applied) in cases {
             let dir = log_of_five();
             let outcome = reopened(&dir, unconfirmed, applied);
-            assert!(matches!(outcome, Err(error) if !error.is_disk_full()), "{applied:?}");
+            assert!(matches!(outcome, Err(error) if !error.is_disk_full()), "{case}");
         }
     }
 
-    struct NoDiskSpace;
+    struct FullDisk;
 
-    impl FaultHook for NoDiskSpace {
+    impl FaultHook for FullDisk {
         fn write(&self, _file: LogFile, _offset: u64, _data: &[u8]) -> io::Result<()> {
             Err(io::ErrorKind::StorageFull.into())
         }
     }
 
-    struct Broken;
+    struct BrokenDisk;
 
-    impl FaultHook for Broken {
+    impl FaultHook for BrokenDisk {
         fn sync(&self, _file: LogFile) -> io::Result<()> {
             Err(io::Error::other("a broken disk"))
         }
@@ -268,10 +263,10 @@ mod tests {
     #[test]
     fn retries_a_full_disk_but_not_a_broken_one() {
         let dir = log_of_five();
-        let with = |hook: Arc<dyn FaultHook>| LogOptions { fault_hook: Some(hook), ..LogOptions::new(7) };
+        let with_fault = |hook: Arc<dyn FaultHook>| LogOptions { fault_hook: Some(hook), ..LogOptions::new(7) };
         let open = |options| open_store(dir.path().to_owned(), options, Vec::new(), Some(pos(5)), None);
-        assert!(matches!(open(with(Arc::new(NoDiskSpace))), Err(error) if error.is_disk_full()));
-        assert!(matches!(open(with(Arc::new(Broken))), Err(error) if !error.is_disk_full()));
+        assert!(matches!(open(with_fault(Arc::new(FullDisk))), Err(error) if error.is_disk_full()));
+        assert!(matches!(open(with_fault(Arc::new(BrokenDisk))), Err(error) if !error.is_disk_full()));
         assert!(open(LogOptions::new(7)).is_ok());
     }
 }

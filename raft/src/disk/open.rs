@@ -55,7 +55,7 @@ pub(crate) fn open_disk(
     if !can_fetch_snapshot {
         loaded.check_complete(&config.data_dir)?;
     }
-    loaded.set_aside += set_aside.len() as u64;
+    loaded.set_aside_count += set_aside.len() as u64;
     let bootstrap_state = BootstrapState::open(IdentityFiles::Locked(data_dir))?;
     Ok(OpenedDisk { identity, bootstrap_state, log, snapshots, loaded })
 }

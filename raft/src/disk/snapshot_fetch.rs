@@ -48,8 +48,8 @@ enum FetchError {
 /// The reason why the log can't be aligned with a fetched snapshot.
 #[derive(Debug, thiserror::Error)]
 enum AlignError {
-    #[error("the snapshot ends at {last:?}, but this log was purged up to {purged:?}")]
-    Diverged { last: LogPos, purged: Option<LogPos> },
+    #[error("the snapshot ends at {snapshot_end:?}, but this log was purged up to {purged:?}")]
+    Diverged { snapshot_end: LogPos, purged: Option<LogPos> },
     #[error(transparent)]
     Log(#[from] LogError),
 }
@@ -62,8 +62,8 @@ struct Fetched {
 }
 
 impl Storage {
-    /// Fetches a snapshot that reaches `purged` from a peer and installs it. Keeps asking all peers until one has
-    /// such a snapshot, and fails only if the installation fails.
+    /// Fetches and installs a snapshot that covers `purged`, the last entry that was purged from this node's log. Keeps
+    /// asking all peers until one has such a snapshot, and fails only if the installation fails.
     pub(crate) async fn restore_from_peer(&self, me: &PeerIdentity, purged: LogPos) -> io::Result<()> {
         let context = &self.context;
         let mut backoff = BACKOFF;
@@ -133,7 +133,7 @@ impl Storage {
         self.context.state.install(move || Ok(AppliedState::from_snapshot(index, &meta))).await
     }
 
-    /// Sends the newest snapshot to a peer if it reaches `at_least`, else triggers a new one.
+    /// Sends the newest snapshot to a peer if it covers log index `at_least`. Otherwise triggers a new one, and fails.
     pub(crate) async fn serve_snapshot(
         &self,
         raft: &Raft,
@@ -159,21 +159,21 @@ impl Storage {
     }
 }
 
-/// Aligns the log with a snapshot that ends at `last`. If the log has another entry there, that entry and all later
-/// ones were never committed, and the log is emptied. Otherwise the entries after `last` are kept. Blocking.
-fn align_log_to_snapshot(log: &dyn LogStore, last: LogPos) -> Result<(), AlignError> {
-    let state = log.state();
-    if state.purged.is_some_and(|purged| purged.index == last.index && purged.term != last.term) {
-        return Err(AlignError::Diverged { last, purged: state.purged });
+/// Aligns the log with a snapshot. If the log has another entry at `snapshot_end`, that entry and all later ones were
+/// never committed, and the log is emptied. Otherwise the entries after the snapshot are kept. Blocking.
+fn align_log_to_snapshot(log: &dyn LogStore, snapshot_end: LogPos) -> Result<(), AlignError> {
+    let purged = log.state().purged;
+    if purged.is_some_and(|purged| purged.index == snapshot_end.index && purged.term != snapshot_end.term) {
+        return Err(AlignError::Diverged { snapshot_end, purged });
     }
-    let records_at_end = log.read(last.index..last.index.saturating_add(1), usize::MAX)?;
-    if records_at_end.first().is_some_and(|record| record.pos != last) {
-        tracing::warn!(?last, "removing log entries that were never committed");
+    let records = log.read(snapshot_end.index..snapshot_end.index.saturating_add(1), usize::MAX)?;
+    if records.first().is_some_and(|record| record.pos != snapshot_end) {
+        tracing::warn!(last = ?snapshot_end, "removing log entries that were never committed");
         // The earlier entries can go too, because the snapshot covers them.
         log.truncate_after(None)?;
     }
-    if log.state().last.is_none_or(|end| end.index < last.index) {
-        log.purge(last)?;
+    if log.state().last.is_none_or(|log_end| log_end.index < snapshot_end.index) {
+        log.purge(snapshot_end)?;
     }
     Ok(())
 }
@@ -219,13 +219,16 @@ mod tests {
             let log = log(dir.path());
             align_log_to_snapshot(&log, end).unwrap();
             let state = log.state();
-            assert_eq!((state.purged, state.last), (Some(purged), Some(last)), "{end:?}");
+            assert_eq!(state.purged, Some(purged), "{end:?}");
+            assert_eq!(state.last, Some(last), "{end:?}");
             assert_eq!(state.vote.map(|vote| vote.term), Some(4), "{end:?}");
         }
+    }
+
+    #[test]
+    fn rejects_a_snapshot_that_contradicts_a_purged_entry() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(
-            align_log_to_snapshot(&log(dir.path()), pos(2, 10)).is_err(),
-            "the log has a different committed entry"
-        );
+        let result = align_log_to_snapshot(&log(dir.path()), pos(2, 10));
+        assert!(matches!(result, Err(AlignError::Diverged { .. })), "{result:?}");
     }
 }

@@ -38,6 +38,7 @@ pub(crate) async fn open(
     }
 }
 
+/// Opens the data directory within a time limit that depends on its size.
 async fn open_in_time(
     config: NodeConfig,
     callbacks: LogCallbacks,
@@ -89,9 +90,11 @@ fn open_or_replace(config: &NodeConfig, callbacks: &LogCallbacks, hash_seed: u64
 /// True if other nodes have joined this node, even though its flags list no peers.
 fn has_had_peers(data_dir: &Path) -> Result<bool, DataDirError> {
     let known = PeerDisks::read(&peer_disks_path(data_dir))?;
+    // One of the disks is that of this node.
     Ok(known.is_some_and(|known| known.disks.len() > 1))
 }
 
+/// Returns an empty state with a new identity, neither of which is stored.
 fn without_disk(config: &NodeConfig, cause: OpenDiskError, hash_seed: u64) -> Result<OpenedDisk, OpenDiskError> {
     let identity = new_identity(config);
     let files = IdentityFiles::Unavailable { node_id: identity.node_id };
@@ -100,6 +103,6 @@ fn without_disk(config: &NodeConfig, cause: OpenDiskError, hash_seed: u64) -> Re
         bootstrap_state: BootstrapState::open(files)?,
         log: Err(cause),
         snapshots: SnapshotStore::unopened(&config.data_dir),
-        loaded: LoadedSnapshot { state: AppliedState::empty(hash_seed), set_aside: 0, missing_up_to: None },
+        loaded: LoadedSnapshot { state: AppliedState::empty(hash_seed), set_aside_count: 0, missing_up_to: None },
     })
 }

@@ -33,9 +33,9 @@ pub(crate) struct Storage {
     pub(crate) receive_lock: tokio::sync::Mutex<()>,
     /// Seeds the hash tables of the index.
     pub(crate) hash_seed: u64,
-    /// Highest index that this process knew to be committed.
+    /// Highest log index that this process knew to be committed.
     pub(crate) highest_committed: AtomicU64,
-    /// Number of pauses of this process (see [`crate::health::stall_detector`]).
+    /// Number of stalls of this process (see [`crate::health::stall_detector`]).
     pub(crate) process_stalls: AtomicU64,
     /// Number of subdirectories of the data directory with damaged files that were moved aside.
     pub(crate) damaged_dirs: AtomicU64,
@@ -67,7 +67,7 @@ impl Storage {
         self.log_callbacks.options(self.store_uuid, &self.context.config.limits)
     }
 
-    /// Starts a Raft instance over the log and the index as they are now.
+    /// Starts a Raft instance over the log and the applied state as they are now.
     pub(crate) async fn start_raft(&self, me: Arc<PeerIdentity>) -> Result<Raft, StartRaftError> {
         let context = &self.context;
         let timing = &context.config.timing;
@@ -111,7 +111,7 @@ impl Storage {
         previous.manifest().last.map(|pos| pos.index)
     }
 
-    /// Last index that was purged from the log; 0 for none.
+    /// Log index of the last purged entry; 0 for none.
     pub(crate) fn purged_index(&self) -> u64 {
         self.log.store().state().purged.map_or(0, |pos| pos.index)
     }

@@ -30,8 +30,7 @@ pub(crate) struct ProbeAnswer {
     pub(crate) is_candidate: bool,
     /// The candidate that the node supports.
     pub(crate) successor: Option<u64>,
-    /// The last entry of the node's log.
-    pub(crate) last: Option<LogPos>,
+    pub(crate) last_log_pos: Option<LogPos>,
     /// The [worst](DiskLatency::worst) latency of the node's log writes.
     pub(crate) write_time: Duration,
 }
@@ -54,7 +53,7 @@ impl ProbeAnswer {
             is_leaderless: self.is_leaderless,
             is_candidate: self.is_candidate,
             successor: self.successor,
-            last: self.last.map(|last| wire::LogPos { term: last.term, index: last.index }),
+            last: self.last_log_pos.map(|last| wire::LogPos { term: last.term, index: last.index }),
             write_time_us: micros(self.write_time),
             progress: None,
         }
@@ -67,7 +66,7 @@ impl ProbeAnswer {
             is_leaderless: response.is_leaderless || response.successor.is_some(),
             is_candidate: response.is_candidate,
             successor: response.successor,
-            last: response.last.map(|last| LogPos { term: last.term, index: last.index }),
+            last_log_pos: response.last.map(|last| LogPos { term: last.term, index: last.index }),
             write_time: Duration::from_micros(response.write_time_us),
         }
     }

@@ -2,8 +2,11 @@
 //! [`Rules::step`], carries out the returned [`Plan`], and passes the result of each probe to [`Rules::record_probe`].
 //!
 //! A voter that has lost its leader is *leaderless*. It is a *candidate* if it could win an election, and it names the
-//! best candidate as its *successor*. The timers pause while this node's own process or disk is stalled, so that the
-//! node doesn't blame the leader for its own delay.
+//! best candidate as its *successor*. A candidate that a quorum names starts an *early election*: one that doesn't wait
+//! for openraft's election timer.
+//!
+//! The timers of this module stop while this node's own process or disk is stalled, so that the node doesn't blame the
+//! leader for its own delay.
 
 use crate::config::Timing;
 use crate::election::probe::{DiskLatency, ProbeAnswer, ProbeResult};
@@ -13,7 +16,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Pause between two steps while a leader is in doubt.
+/// Number of heartbeat intervals of silence after which the leader is in doubt.
+const HEARTBEATS_UNTIL_DOUBT: u32 = 2;
+/// Longest pause between two steps while the leader is in doubt or a probe is in flight.
 const TICK: Duration = Duration::from_millis(20);
 /// Interval of the first probes of a leaderless node. An early election needs three rounds of probes.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(5);
@@ -39,8 +44,7 @@ pub(super) struct Observation {
     pub(super) leader: Option<u64>,
     /// One set of voters, or two during a membership change.
     pub(super) voters: Vec<BTreeSet<u64>>,
-    /// The last entry of the log.
-    pub(super) last: Option<LogPos>,
+    pub(super) last_log_pos: Option<LogPos>,
     /// Age of the last message from the leader, or on the leader, of the last acknowledgment by a quorum.
     pub(super) contact_age: Option<Duration>,
     pub(super) disk: DiskLatency,
@@ -67,12 +71,25 @@ impl Observation {
             |voters: &BTreeSet<u64>| voters.iter().filter(|id| is_counted(**id)).count() >= quorum(voters.len());
         !self.voters.is_empty() && self.voters.iter().all(has_quorum)
     }
+
+    /// True if this node and the peers whose answers satisfy `agrees` are a quorum.
+    fn forms_quorum_with(&self, answers: &Answers, agrees: impl Fn(&ProbeAnswer) -> bool) -> bool {
+        self.is_quorum(|id| id == self.id || answers.get(&id).is_some_and(&agrees))
+    }
+
+    fn could_win_election(&self, answers: &Answers) -> bool {
+        self.forms_quorum_with(answers, |peer| peer.is_leaderless && peer.last_log_pos <= self.last_log_pos)
+    }
+
+    fn is_named_by_quorum(&self, answers: &Answers) -> bool {
+        self.forms_quorum_with(answers, |peer| peer.successor == Some(self.id))
+    }
 }
 
 /// What a voter without a leader tells the others.
 #[derive(Copy, Clone, Debug)]
 pub(super) struct Leaderless {
-    /// For the log only.
+    /// Only used in the warning for operators.
     pub(super) reason: &'static str,
     pub(super) is_candidate: bool,
     pub(super) successor: Option<u64>,
@@ -103,8 +120,14 @@ pub(super) struct Plan {
     pub(super) is_raft_timer_enabled: bool,
     /// Nodes to probe now.
     pub(super) probes: Vec<u64>,
-    /// Longest time until the next step.
+    /// Longest time until the next step: a heartbeat interval, unless [`Plan::wake_within`] has shortened it.
     pub(super) pause: Duration,
+}
+
+impl Plan {
+    fn wake_within(&mut self, limit: Duration) {
+        self.pause = self.pause.min(limit);
+    }
 }
 
 /// The probes of one peer since the vote last changed.
@@ -146,11 +169,11 @@ pub(super) struct Rules {
 #[derive(Default)]
 struct Timers {
     /// Time without a message from the leader, or on the leader, without an acknowledgment by a quorum.
-    silent: Duration,
+    silent_for: Duration,
     /// Time without an answer to a probe of the leader.
-    unanswered: Duration,
+    unanswered_for: Duration,
     /// Time since this node became leaderless.
-    leaderless: Duration,
+    leaderless_for: Duration,
     /// Random part of the delay of openraft's timer. Without it, all nodes with slow disks would stand at once.
     jitter: Duration,
     /// When this leader last began to transfer its leadership.
@@ -191,6 +214,31 @@ impl Rules {
 
     /// Advances the timers, and decides what to do. `random` is between 0 and 1.
     pub(super) fn step(&mut self, own: &Observation, now: Instant, wakeup: Wakeup, random: f64) -> Plan {
+        let elapsed = self.advance_timers(own, now, random);
+        let is_raft_timer_enabled = own.may_lead && !self.should_delay_raft_timer(own, now);
+        let mut plan = Plan { is_raft_timer_enabled, pause: self.timing.heartbeat, ..Plan::default() };
+        if own.is_leader() {
+            self.transfer_if_stalled(own, now, &mut plan);
+        } else if let Some(leader) = own.leader {
+            self.plan_leader_probe(leader, now, wakeup, &mut plan);
+        }
+        if let Some(reason) = self.leaderless_reason(own) {
+            self.timers.leaderless_for += elapsed;
+            self.seek_leader(own, reason, now, &mut plan);
+        } else {
+            self.timers.leaderless_for = Duration::ZERO;
+            if self.is_leader_in_doubt(own) {
+                plan.wake_within(TICK);
+            }
+        }
+        self.last_step = now;
+        self.last_pause = plan.pause;
+        plan
+    }
+
+    /// Advances the timers that watch the leader, or restarts all timers after a new vote. Returns the time that counts
+    /// as elapsed since the last step.
+    fn advance_timers(&mut self, own: &Observation, now: Instant, random: f64) -> Duration {
         let is_new_vote = self.vote != Some(own.vote);
         if is_new_vote {
             self.reset_for_new_vote(own, random);
@@ -201,32 +249,18 @@ impl Rules {
             self.waited_for_disk_at = Some(now);
         }
         let elapsed = if is_new_vote || is_waiting_for_disk { Duration::ZERO } else { self.running_time(now) };
-        self.timers.silent = advance(self.timers.silent, elapsed, own.contact_age);
+        self.timers.silent_for = advance_timer(self.timers.silent_for, elapsed, own.contact_age);
+        if let Some(leader) = own.leader
+            && !own.is_leader()
+        {
+            let answer_age = self.peers.get(&leader).and_then(|peer| peer.answered_at).map(|at| now - at);
+            self.timers.unanswered_for = advance_timer(self.timers.unanswered_for, elapsed, answer_age);
+        }
+        elapsed
+    }
 
-        let mut plan = Plan { pause: self.timing.heartbeat, ..Plan::default() };
-        plan.is_raft_timer_enabled = own.may_lead && !self.delays_raft_timer(own, now);
-        match own.leader {
-            Some(_) if own.is_leader() => self.transfer_if_stalled(own, now, &mut plan),
-            Some(leader) => {
-                let answer_age = self.peers.get(&leader).and_then(|peer| peer.answered_at).map(|at| now - at);
-                self.timers.unanswered = advance(self.timers.unanswered, elapsed, answer_age);
-                self.watch_leader(leader, now, wakeup, &mut plan);
-            }
-            None => {}
-        }
-        if let Some(reason) = self.leaderless_reason(own) {
-            self.timers.leaderless += elapsed;
-            self.seek_leader(own, reason, now, &mut plan);
-        } else {
-            self.timers.leaderless = Duration::ZERO;
-            let is_leader_in_doubt = own.leader.is_none() || self.timers.silent >= self.timing.heartbeat * 2;
-            if is_leader_in_doubt {
-                plan.pause = plan.pause.min(TICK);
-            }
-        }
-        self.last_step = now;
-        self.last_pause = plan.pause;
-        plan
+    fn is_leader_in_doubt(&self, own: &Observation) -> bool {
+        own.leader.is_none() || self.timers.silent_for >= self.timing.heartbeat * HEARTBEATS_UNTIL_DOUBT
     }
 
     /// Time since the last step. Time beyond the planned pause is a stall of this process, and doesn't count.
@@ -255,18 +289,27 @@ impl Rules {
         write_time.saturating_mul(WRITES_PER_ELECTION).min(self.timing.election_max * MAX_ALLOWANCE_TIMEOUTS)
     }
 
-    /// True if this node's disk is too slow for an election to finish within openraft's timeout.
-    fn delays_raft_timer(&self, own: &Observation, now: Instant) -> bool {
+    /// True while this node's own disk may be the reason why it hears from no leader.
+    fn should_delay_raft_timer(&self, own: &Observation, now: Instant) -> bool {
+        // A sole voter has no other node's election or leadership to disrupt.
+        if own.other_voters().is_empty() {
+            return false;
+        }
         let timeout = self.timing.election_min + self.timers.jitter;
+        // After a wait for the disk, Raft needs time to handle the messages that arrived meanwhile.
+        if self.waited_for_disk_at.is_some_and(|at| now - at < timeout) {
+            return true;
+        }
+        // On a slow disk, the writes of an election outlast openraft's timeout, so the timeout is extended.
         let allowance = self.disk_allowance(own.disk.usual);
-        let has_just_waited = self.waited_for_disk_at.is_some_and(|at| now - at < timeout);
-        let is_slow = allowance > self.timing.election_min && self.timers.silent < timeout + allowance;
-        (has_just_waited || is_slow) && !own.other_voters().is_empty()
+        let is_disk_slow = allowance > self.timing.election_min;
+        let extended_timeout = timeout + allowance;
+        is_disk_slow && self.timers.silent_for < extended_timeout
     }
 
     /// Plans a probe, unless one is in flight or the last one was sent within `interval`. Shortens the pause of the
     /// plan so that the next probe is on time.
-    fn probe(&mut self, id: u64, interval: Duration, now: Instant, plan: &mut Plan) {
+    fn plan_probe(&mut self, id: u64, interval: Duration, now: Instant, plan: &mut Plan) {
         let peer = self.peers.entry(id).or_default();
         let due_in = peer.sent_at.map_or(Duration::ZERO, |at| (at + interval).saturating_duration_since(now));
         if !peer.is_probing && due_in.is_zero() {
@@ -274,15 +317,20 @@ impl Rules {
             peer.sent_at = Some(now);
             plan.probes.push(id);
         }
-        plan.pause = plan.pause.min(if peer.is_probing { TICK } else { due_in });
+        plan.wake_within(if peer.is_probing { TICK } else { due_in });
     }
 
-    /// Probes the other voters, and returns their answers to recent probes.
-    fn probe_voters(&mut self, own: &Observation, interval: Duration, now: Instant, plan: &mut Plan) -> Answers {
+    fn plan_voter_probes(&mut self, own: &Observation, interval: Duration, now: Instant, plan: &mut Plan) {
+        for id in own.other_voters() {
+            self.plan_probe(id, interval, now, plan);
+        }
+    }
+
+    /// Returns the answers of the other voters to probes that were sent within the shortest election timeout.
+    fn recent_answers(&self, own: &Observation, now: Instant) -> Answers {
         let mut answers = Answers::new();
         for id in own.other_voters() {
-            self.probe(id, interval, now, plan);
-            if let Some(Sample { answer, sent_at }) = self.peers[&id].sample
+            if let Some(Sample { answer, sent_at }) = self.peers.get(&id).and_then(|peer| peer.sample)
                 && now - sent_at <= self.timing.election_min
             {
                 answers.insert(id, answer);
@@ -292,15 +340,15 @@ impl Rules {
     }
 
     /// Probes the leader once per heartbeat, and at once to confirm the first sign of a failure.
-    fn watch_leader(&mut self, leader: u64, now: Instant, wakeup: Wakeup, plan: &mut Plan) {
+    fn plan_leader_probe(&mut self, leader: u64, now: Instant, wakeup: Wakeup, plan: &mut Plan) {
         let has_failed_once = self.peers.get(&leader).is_some_and(|peer| peer.failures == 1);
         let is_urgent = has_failed_once || wakeup == Wakeup::BrokenConnection;
         let interval = if is_urgent { Duration::ZERO } else { self.timing.heartbeat };
-        self.probe(leader, interval, now, plan);
+        self.plan_probe(leader, interval, now, plan);
     }
 
-    /// The part of [`Timers::silent`] that slow disks don't explain. A leader sends no heartbeats while it purges its
-    /// log, and the supporters of a candidate must write their votes.
+    /// The part of [`Timers::silent_for`] that slow disks don't explain. A leader sends no heartbeats while it purges
+    /// its log, and the supporters of a candidate must write their votes.
     fn unexplained_silence(&self, own: &Observation) -> Duration {
         let mut write_time = own.disk.usual;
         for Sample { answer, .. } in self.peers.values().filter_map(|peer| peer.sample) {
@@ -308,17 +356,17 @@ impl Rules {
                 write_time = write_time.max(answer.write_time);
             }
         }
-        self.timers.silent.saturating_sub(self.disk_allowance(write_time))
+        self.timers.silent_for.saturating_sub(self.disk_allowance(write_time))
     }
 
     /// Returns why this node is leaderless, if it is.
     fn leaderless_reason(&self, own: &Observation) -> Option<&'static str> {
-        let silent = self.unexplained_silence(own);
+        let unexplained_silence = self.unexplained_silence(own);
         let Some(leader) = own.leader else {
-            return (silent >= self.timing.heartbeat).then_some("no leader was elected");
+            return (unexplained_silence >= self.timing.heartbeat).then_some("no leader was elected");
         };
         if own.is_leader() {
-            let has_lost_quorum = silent >= self.timing.election_max && !own.other_voters().is_empty();
+            let has_lost_quorum = unexplained_silence >= self.timing.election_max && !own.other_voters().is_empty();
             return has_lost_quorum.then_some("this node leads, but no quorum answers it");
         }
         let peer = self.peers.get(&leader)?;
@@ -328,33 +376,32 @@ impl Rules {
         if peer.sample.is_some_and(|sample| !sample.answer.is_leader) {
             return Some("the leader has stepped down");
         }
-        if self.timers.unanswered >= self.timing.election_min + self.disk_allowance(own.disk.usual) {
+        if self.timers.unanswered_for >= self.timing.election_min + self.disk_allowance(own.disk.usual) {
             return Some("the leader does not answer calls");
         }
-        (silent >= self.timing.election_min).then_some("the leader sends no heartbeats")
+        (unexplained_silence >= self.timing.election_min).then_some("the leader sends no heartbeats")
     }
 
     /// Probes all voters, names a successor, and plans an election if a quorum names this node.
     fn seek_leader(&mut self, own: &Observation, reason: &'static str, now: Instant, plan: &mut Plan) {
         // A node that is cut off for long must not flood its network and its name server.
-        let interval =
-            (self.timers.leaderless / PROBE_BACKOFF_DIVISOR).max(MIN_PROBE_INTERVAL).min(self.timing.heartbeat);
-        let answers = self.probe_voters(own, interval, now, plan);
+        let backoff = self.timers.leaderless_for / PROBE_BACKOFF_DIVISOR;
+        let interval = backoff.max(MIN_PROBE_INTERVAL).min(self.timing.heartbeat);
+        self.plan_voter_probes(own, interval, now, plan);
         // A node that can't cast a vote must not count towards a leaderless quorum.
         let is_disk_stalled = own.disk.pending > self.timing.election_min;
         if is_disk_stalled || !own.is_voter() {
             return;
         }
-        let is_quorum_with = |rule: &dyn Fn(&ProbeAnswer) -> bool| {
-            own.is_quorum(|id| id == own.id || answers.get(&id).is_some_and(rule))
-        };
+        let answers = self.recent_answers(own, now);
         let may_stand = own.may_lead && !own.is_leader() && self.elections_without_leader < MAX_EARLY_ELECTIONS;
-        let is_candidate = may_stand && is_quorum_with(&|answer| answer.is_leaderless && answer.last <= own.last);
-        let others = answers.iter().filter(|(_, answer)| answer.is_candidate).map(|(id, answer)| (*id, answer.last));
-        let this_node = is_candidate.then_some((own.id, own.last));
-        let successor = choose_successor(others.chain(this_node));
+        let is_candidate = may_stand && own.could_win_election(&answers);
+        let other_candidates = answers.iter().filter(|(_, answer)| answer.is_candidate);
+        let other_log_ends = other_candidates.map(|(id, answer)| (*id, answer.last_log_pos));
+        let own_log_end = is_candidate.then_some((own.id, own.last_log_pos));
+        let successor = choose_successor(other_log_ends.chain(own_log_end));
         plan.leaderless = Some(Leaderless { reason, is_candidate, successor });
-        if successor == Some(own.id) && is_quorum_with(&|answer| answer.successor == successor) {
+        if successor == Some(own.id) && own.is_named_by_quorum(&answers) {
             plan.action = Some(Action::Elect);
         }
     }
@@ -364,25 +411,28 @@ impl Rules {
         if own.disk.worst() <= self.timing.election_max {
             return;
         }
-        let mut answers = self.probe_voters(own, self.timing.heartbeat, now, plan);
+        self.plan_voter_probes(own, self.timing.heartbeat, now, plan);
+        let answers = self.recent_answers(own, now);
         // With a stalled disk, Raft can't write the vote for the new leader, and still seems to lead.
         let is_replaced = answers.values().any(|answer| answer.is_leader);
         let is_transferring = self.timers.transferred_at.is_some_and(|at| now - at < self.timing.election_max);
-        answers.retain(|_, answer| answer.write_time <= own.disk.worst() / FASTER_DISK_FACTOR);
-        if is_replaced || is_transferring || !own.is_quorum(|id| answers.contains_key(&id)) {
+        let mut faster_voters = answers;
+        faster_voters.retain(|_, answer| answer.write_time <= own.disk.worst() / FASTER_DISK_FACTOR);
+        if is_replaced || is_transferring || !own.is_quorum(|id| faster_voters.contains_key(&id)) {
             return;
         }
         self.timers.transferred_at = Some(now);
-        plan.action = choose_successor(answers.iter().map(|(id, answer)| (*id, answer.last))).map(Action::TransferTo);
+        let log_ends = faster_voters.iter().map(|(id, answer)| (*id, answer.last_log_pos));
+        plan.action = choose_successor(log_ends).map(Action::TransferTo);
     }
 }
 
 /// Answers to probes, by the id of the node.
 type Answers = BTreeMap<u64, ProbeAnswer>;
 
-/// Advances a timer that measures the time since an event. `true_age` is the age of the latest event, if there was one,
-/// and caps the result.
-fn advance(timer: Duration, elapsed: Duration, true_age: Option<Duration>) -> Duration {
+/// Advances a timer that measures the time since an event. The result is at most `event_age`, the age of the latest
+/// event, so each new event restarts the timer.
+fn advance_timer(timer: Duration, elapsed: Duration, event_age: Option<Duration>) -> Duration {
     let timer = timer + elapsed;
-    true_age.map_or(timer, |age| timer.min(age))
+    event_age.map_or(timer, |age| timer.min(age))
 }

@@ -1,4 +1,5 @@
 //! Runs the [rules](super::rules) of elections on a node, in production and in the simulation.
+//! [`crate::election`] defines *probe*, *leaderless*, *candidate* and *successor*.
 
 use crate::config::Timing;
 use crate::election::probe::{DiskLatency, ProbeAnswer, ProbeResult};
@@ -28,7 +29,7 @@ pub(crate) trait Voter: Runtime {
     fn election(&self) -> &ElectionState;
     fn disk_latency(&self) -> DiskLatency;
     fn has_disk_space(&self) -> bool;
-    /// Probes another member. A late answer is still useful.
+    /// Probes another member. The rules have their own time limits, so the call needs no short timeout.
     fn probe(&self, id: u64) -> impl Future<Output = ProbeResult> + Send;
 }
 
@@ -73,7 +74,7 @@ pub(crate) fn answer_probe<V: Voter>(node: &V, raft: &Raft<V::Types, V::Machine>
         is_leaderless: leaderless.is_some(),
         is_candidate: leaderless.is_some_and(|leaderless| leaderless.is_candidate),
         successor: leaderless.and_then(|leaderless| leaderless.successor),
-        last: own.last,
+        last_log_pos: own.last_log_pos,
         write_time: own.disk.worst(),
     }
 }
@@ -111,6 +112,7 @@ pub(crate) async fn run<V: Voter>(node: Arc<V>) {
     let mut rules = Rules::new(timing.clone(), node.now());
     let mut probes = FuturesUnordered::new();
     let mut wakeup = Wakeup::Routine;
+    // Having no leader yet is normal at the start, and deserves no warning.
     let mut has_had_leader = false;
     loop {
         let Some(raft) = node.running_raft() else {
@@ -154,7 +156,7 @@ pub(crate) async fn run<V: Voter>(node: Arc<V>) {
 }
 
 fn observe<V: Voter>(node: &V, raft: &Raft<V::Types, V::Machine>) -> Observation {
-    let last = raft.data_metrics().borrow_watched().last_log.as_ref().map(log_pos);
+    let last_log_pos = raft.data_metrics().borrow_watched().last_log.as_ref().map(log_pos);
     let disk = node.disk_latency();
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
@@ -166,15 +168,15 @@ fn observe<V: Voter>(node: &V, raft: &Raft<V::Types, V::Machine>) -> Observation
         // The metrics may still name this node after it has stopped leading.
         leader: metrics.current_leader.filter(|id| is_leader || *id != metrics.id),
         voters: metrics.membership_config.membership().get_joint_config().clone(),
-        last,
+        last_log_pos,
         contact_age: contact.as_ref().map(|at| at.elapsed()),
         disk,
         may_lead: node.has_disk_space(),
     }
 }
 
-/// Gives up after a heartbeat. Raft is then waiting for the disk, and the next step must tell the other voters that
-/// this node can't lead.
+/// Passes `action` to Raft, and waits for at most a heartbeat interval. Raft may be blocked on the disk, and the rules
+/// must keep running so that they can withdraw this node as a candidate.
 async fn act_with_timeout<V: Voter>(node: &V, raft: &Raft<V::Types, V::Machine>, own: &Observation, action: Action) {
     tokio::select! {
         biased;

@@ -19,7 +19,7 @@ use std::io;
 use std::sync::Arc;
 use stored_command::StoredCommand;
 
-/// Highest feature level that this release reads and writes.
+/// Highest feature level (the cluster-wide version of the commands) that this release reads and writes.
 pub const FEATURE_MAX: u32 = 3;
 const COMMAND_MAGIC: [u8; 4] = *b"PXCM";
 /// Marks [`StoredMembers`] in the log, and [`ManifestMembers`] in a manifest. The location determines the layout.
@@ -48,9 +48,9 @@ struct InvalidRecord {
     source: PayloadError,
 }
 
-/// A command as stored in the log.
+/// The stored form of a [`StampedCommand`].
 #[derive(Serialize, Deserialize)]
-struct LoggedCommand<'a> {
+struct StoredStampedCommand<'a> {
     stamp_us: u64,
     command: StoredCommand<'a>,
 }
@@ -85,7 +85,7 @@ impl StoredMembers {
     }
 }
 
-fn invalid(error: impl Into<Box<dyn Error + Send + Sync>>) -> io::Error {
+fn invalid_data(error: impl Into<Box<dyn Error + Send + Sync>>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
@@ -94,7 +94,7 @@ fn invalid(error: impl Into<Box<dyn Error + Send + Sync>>) -> io::Error {
 /// # Errors
 /// The command is larger than 32 MiB.
 pub fn encode_command(stamped: &StampedCommand) -> Result<Arc<[u8]>, CodecError> {
-    let stored = LoggedCommand { stamp_us: stamped.stamp_us, command: StoredCommand::new(&stamped.command) };
+    let stored = StoredStampedCommand { stamp_us: stamped.stamp_us, command: StoredCommand::new(&stamped.command) };
     codec::encode_within(COMMAND_MAGIC, VERSION, &stored, MAX_COMMAND_BYTES).map(Into::into)
 }
 
@@ -103,7 +103,7 @@ pub fn encode_command(stamped: &StampedCommand) -> Result<Arc<[u8]>, CodecError>
 /// # Errors
 /// The bytes are damaged, are not a command, or have a later version.
 pub fn decode_command(body: &[u8]) -> Result<StampedCommand, CodecError> {
-    let LoggedCommand { stamp_us, command } =
+    let StoredStampedCommand { stamp_us, command } =
         codec::decode_within(COMMAND_MAGIC, VERSION..=VERSION, body, MAX_COMMAND_BYTES)?;
     Ok(StampedCommand { stamp_us, command: from_stored(command)? })
 }
@@ -129,8 +129,9 @@ pub(crate) fn encode_members(at: Option<LogPos>, membership: &Membership) -> Res
 
 /// Decodes the result of [`encode_members`].
 pub(crate) fn decode_members(bytes: &[u8]) -> io::Result<(Option<LogPos>, Membership)> {
-    let ManifestMembers { at, members } = codec::decode(MEMBERSHIP_MAGIC, VERSION..=VERSION, bytes).map_err(invalid)?;
-    Ok((at, members.into_membership().map_err(invalid)?))
+    let ManifestMembers { at, members } =
+        codec::decode(MEMBERSHIP_MAGIC, VERSION..=VERSION, bytes).map_err(invalid_data)?;
+    Ok((at, members.into_membership().map_err(invalid_data)?))
 }
 
 /// Encodes an entry as the body of its log record.
@@ -140,7 +141,7 @@ pub(crate) fn encode_payload(payload: &Payload) -> io::Result<Arc<[u8]>> {
         Payload::Blank => codec::encode(BLANK_MAGIC, VERSION, &()),
         Payload::Membership(membership) => codec::encode(MEMBERSHIP_MAGIC, VERSION, &StoredMembers::new(membership)),
     };
-    encoded.map(Into::into).map_err(invalid)
+    encoded.map(Into::into).map_err(invalid_data)
 }
 
 fn decode_payload(body: Arc<[u8]>) -> Result<Payload, PayloadError> {
@@ -160,7 +161,7 @@ fn decode_payload(body: Arc<[u8]>) -> Result<Payload, PayloadError> {
 
 /// Decodes a log entry. Commands stay encoded, and unchecked, until they are applied.
 pub(crate) fn decode_entry(pos: LogPos, body: Arc<[u8]>) -> io::Result<Entry> {
-    let payload = decode_payload(body).map_err(|source| invalid(InvalidRecord { pos, source }))?;
+    let payload = decode_payload(body).map_err(|source| invalid_data(InvalidRecord { pos, source }))?;
     Ok(Entry { log_id: LogId::new_term_index(pos.term, pos.index), payload })
 }
 
@@ -192,9 +193,10 @@ mod tests {
         ];
         for (index, payload) in (1..).zip(payloads) {
             let pos = LogPos { term: 4, index };
-            let back = from_record(LogRecord { pos, body: encode_payload(&payload).unwrap() }).unwrap();
-            assert_eq!(back.payload, payload);
-            assert_eq!((back.log_id.committed_leader_id().term, back.log_id.index()), (4, index));
+            let decoded = from_record(LogRecord { pos, body: encode_payload(&payload).unwrap() }).unwrap();
+            assert_eq!(decoded.payload, payload);
+            assert_eq!(decoded.log_id.committed_leader_id().term, pos.term);
+            assert_eq!(decoded.log_id.index(), pos.index);
         }
     }
 
@@ -204,7 +206,8 @@ mod tests {
         assert_eq!(decode_command(&logged).unwrap(), stamped());
         let forwarded = encode_forward(&stamped().command).unwrap();
         assert_eq!(decode_forward(&forwarded).unwrap(), stamped().command);
-        assert!(decode_command(&forwarded).is_err() && decode_forward(&logged).is_err());
+        assert!(decode_command(&forwarded).is_err());
+        assert!(decode_forward(&logged).is_err());
     }
 
     #[test]

@@ -82,7 +82,8 @@ struct NameTable<'a> {
 }
 
 impl<'a> NameTable<'a> {
-    fn index_of(&mut self, name: &'a str) -> NameIndex {
+    /// Returns the position of `name`, after adding it to the table if it is new.
+    fn intern(&mut self, name: &'a str) -> NameIndex {
         *self.indexes.entry(name).or_insert_with(|| {
             self.names.push(Cow::Borrowed(name));
             // Can't overflow, because the size of a command is limited.
@@ -99,9 +100,9 @@ impl<'a> NameTable<'a> {
         match delta {
             Delta::Update(update) => StoredDelta::Update(self.store_update(update)),
             Delta::Event(event) => StoredDelta::Event {
-                replica: self.index_of(&event.replica),
-                tenant: self.index_of(&event.tenant),
-                model: self.index_of(&event.model),
+                replica: self.intern(&event.replica),
+                tenant: self.intern(&event.tenant),
+                model: self.intern(&event.model),
                 kind: Cow::Borrowed(&event.kind),
             },
             Delta::Engine(report) => StoredDelta::Engine {
@@ -109,7 +110,7 @@ impl<'a> NameTable<'a> {
                 sequence: report.sequence,
                 period_us: report.period_us,
                 is_cleared: report.is_cleared,
-                removed: report.removed.iter().map(|removed| self.store_removed(removed)).collect(),
+                removed: report.removed.iter().map(|removed| self.store_removal(removed)).collect(),
                 update: self.store_update(&report.update),
                 is_leaving: report.is_leaving,
             },
@@ -118,23 +119,23 @@ impl<'a> NameTable<'a> {
 
     fn store_update(&mut self, update: &'a Update) -> StoredUpdate<'a> {
         StoredUpdate {
-            replica: self.index_of(&update.replica),
-            tenant: self.index_of(&update.tenant),
-            model: self.index_of(&update.model),
-            scheme: self.index_of(&update.scheme),
+            replica: self.intern(&update.replica),
+            tenant: self.intern(&update.tenant),
+            model: self.intern(&update.model),
+            scheme: self.intern(&update.scheme),
             timestamp_us: update.timestamp_us,
             entries: update.entries.iter().map(|group| self.store_group(group)).collect(),
             stats: update.stats,
         }
     }
 
-    fn store_removed(&mut self, removed: &'a RemovedHashes) -> StoredRemoval<'a> {
-        StoredRemoval { adapter: self.index_of(&removed.adapter), hashes: Cow::Borrowed(&removed.hashes) }
+    fn store_removal(&mut self, removed: &'a RemovedHashes) -> StoredRemoval<'a> {
+        StoredRemoval { adapter: self.intern(&removed.adapter), hashes: Cow::Borrowed(&removed.hashes) }
     }
 
     fn store_group(&mut self, group: &'a EntryGroup) -> StoredGroup<'a> {
         StoredGroup {
-            adapter: self.index_of(&group.adapter),
+            adapter: self.intern(&group.adapter),
             tier: group.tier,
             chain: group.chain.as_ref().map(Cow::Borrowed),
             singles: Cow::Borrowed(&group.singles),
@@ -185,10 +186,7 @@ impl StoredDelta<'_> {
                 Delta::Event(Event { kind, replica: name(replica)?, tenant: name(tenant)?, model: name(model)? })
             }
             Self::Engine { epoch, sequence, period_us, is_cleared, removed, update, is_leaving } => {
-                let removed = removed.into_iter().map(|StoredRemoval { adapter, hashes }| {
-                    Some(RemovedHashes { adapter: name_at(names, adapter)?, hashes: hashes.into_owned() })
-                });
-                let removed = removed.collect::<Option<_>>()?;
+                let removed = removed.into_iter().map(|removal| removal.into_hashes(names)).collect::<Option<_>>()?;
                 let update = update.into_update(names)?;
                 Delta::Engine(Box::new(EngineDelta {
                     epoch,
@@ -207,23 +205,32 @@ impl StoredDelta<'_> {
 impl StoredUpdate<'_> {
     fn into_update(self, names: &[Arc<str>]) -> Option<Update> {
         let name = |index| name_at(names, index).map(|name| name.to_string());
-        let entries = self.entries.into_iter().map(|group| {
-            Some(EntryGroup {
-                adapter: name_at(names, group.adapter)?,
-                tier: group.tier,
-                chain: group.chain.map(Cow::into_owned),
-                singles: group.singles.into_owned(),
-            })
-        });
         Some(Update {
             replica: name(self.replica)?,
             tenant: name(self.tenant)?,
             model: name(self.model)?,
             scheme: name(self.scheme)?,
             timestamp_us: self.timestamp_us,
-            entries: entries.collect::<Option<_>>()?,
+            entries: self.entries.into_iter().map(|group| group.into_group(names)).collect::<Option<_>>()?,
             stats: self.stats,
         })
+    }
+}
+
+impl StoredGroup<'_> {
+    fn into_group(self, names: &[Arc<str>]) -> Option<EntryGroup> {
+        Some(EntryGroup {
+            adapter: name_at(names, self.adapter)?,
+            tier: self.tier,
+            chain: self.chain.map(Cow::into_owned),
+            singles: self.singles.into_owned(),
+        })
+    }
+}
+
+impl StoredRemoval<'_> {
+    fn into_hashes(self, names: &[Arc<str>]) -> Option<RemovedHashes> {
+        Some(RemovedHashes { adapter: name_at(names, self.adapter)?, hashes: self.hashes.into_owned() })
     }
 }
 

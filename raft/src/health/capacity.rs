@@ -11,13 +11,13 @@ use prefixd_index::shares::USUAL_ENTRY_BYTES;
 /// An index that uses less than one part in this many of its memory limit is nearly empty.
 const NEARLY_EMPTY_DIVISOR: u64 = 100;
 
-/// Returns how many entries of the current average size the index can hold. `configured` is `--max-index-entries`.
-pub(super) fn capacity(meta: &ClusterMeta, configured: u64, index: &IndexStatus) -> u64 {
+/// Returns how many entries of the current average size fit in the index. `configured_limit` is `--max-index-entries`.
+pub(super) fn capacity(meta: &ClusterMeta, configured_limit: u64, index: &IndexStatus) -> u64 {
     // Dead entries occupy memory until they are reclaimed.
     let entries = index.totals.entries + index.totals.dead_entries;
     let has_reached_cap = meta.max_entries > 0 && entries >= meta.max_entries;
     let is_cap_in_effect = has_reached_cap || is_half_full(index, meta.max_bytes);
-    let entry_limit = if is_cap_in_effect { meta.max_entries } else { configured };
+    let entry_limit = if is_cap_in_effect { meta.max_entries } else { configured_limit };
     lower_limit(entries_that_fit(entries, index.bytes, meta.max_bytes), entry_limit)
 }
 
@@ -44,17 +44,22 @@ mod tests {
     use super::*;
     use prefixd_index::Totals;
 
-    fn of(max_entries: u64, configured: u64, entries: u64, bytes: u64) -> u64 {
-        let meta = ClusterMeta { max_entries, max_bytes: 3_200_000, ..ClusterMeta::default() };
-        let totals = Totals { entries, ..Totals::default() };
-        capacity(&meta, configured, &IndexStatus { totals, bytes, ..IndexStatus::default() })
-    }
-
     #[test]
     fn the_capacity_stays_while_the_index_grows() {
-        assert_eq!([of(100_000, 0, 0, 0), of(100_000, 0, 1, 3_000)], [100_000; 2]);
-        assert_eq!([of(100_000, 0, 10_000, 200_000), of(262_144, 0, 70_000, 1_400_000)], [160_000; 2]);
-        assert_eq!(of(158_400, 0, 158_400, 3_168_000), 158_400, "a full index");
-        assert_eq!(of(50_000, 50_000, 10_000, 200_000), 50_000, "a configured cap");
+        // (case, cap, configured limit, entries, bytes, capacity)
+        let cases = [
+            ("empty", 100_000, 0, 0, 0, 100_000),
+            ("nearly empty", 100_000, 0, 1, 3_000, 100_000),
+            ("the cap is too low", 100_000, 0, 10_000, 200_000, 160_000),
+            ("the cap is too high", 262_144, 0, 70_000, 1_400_000, 160_000),
+            ("full", 158_400, 0, 158_400, 3_168_000, 158_400),
+            ("a configured limit", 50_000, 50_000, 10_000, 200_000, 50_000),
+        ];
+        for (case, max_entries, configured_limit, entries, bytes, expected) in cases {
+            let meta = ClusterMeta { max_entries, max_bytes: 3_200_000, ..ClusterMeta::default() };
+            let totals = Totals { entries, ..Totals::default() };
+            let index = IndexStatus { totals, bytes, ..IndexStatus::default() };
+            assert_eq!(capacity(&meta, configured_limit, &index), expected, "{case}");
+        }
     }
 }

@@ -76,7 +76,7 @@ impl Outcomes {
         let own_name = &context.config.node_name;
         let leader = context.reachable_leader();
         let mut findings = Vec::new();
-        // Only a leader waits for commits. It is not reported here if it has lost its quorum.
+        // This node waits for commits only if it leads. If it has lost its quorum, `leader` is `None`.
         if leader.is_some() {
             findings.extend(uncommitted_finding(own_name, self.uncommitted_for()));
         }
@@ -94,26 +94,26 @@ impl Outcomes {
             }
         }
         for kind in [Kind::Lookup, Kind::Report, Kind::Heartbeat, Kind::Other] {
-            findings.extend(failing_calls_finding(kind, &calls));
+            findings.extend(unsuccessful_calls_finding(kind, &calls));
         }
         findings
     }
 }
 
-fn uncommitted_finding(leader: &str, time: Duration) -> Option<Finding> {
-    if time < MAX_COMMIT_TIME {
+fn uncommitted_finding(leader: &str, waited: Duration) -> Option<Finding> {
+    if waited < MAX_COMMIT_TIME {
         return None;
     }
-    let problem = format!("the leader {leader} has waited {} s for the commit of a log entry", time.as_secs());
+    let problem = format!("the leader {leader} has waited {} s for the commit of a log entry", waited.as_secs());
     let fix = "check the disks, and that large packets pass between the nodes; restart the leader to elect another";
     Some(Finding::new(Severity::WritesDown, codes::WRITES_UNCOMMITTED, problem, fix).public())
 }
 
-/// Returns a finding if most calls of a kind fail on some node.
-fn failing_calls_finding(kind: Kind, calls: &[NodeCalls]) -> Option<Finding> {
-    let failing = calls.iter().filter(|calls| calls.outcomes.kind() == kind && calls.is_mostly_unsuccessful());
+/// Returns a finding if most calls of a kind are unsuccessful on some node.
+fn unsuccessful_calls_finding(kind: Kind, calls: &[NodeCalls]) -> Option<Finding> {
+    let affected = calls.iter().filter(|node| node.outcomes.kind() == kind && node.is_mostly_unsuccessful());
     let NodeCalls { node, outcomes: worst } =
-        failing.max_by_key(|calls| (calls.outcomes.failed, calls.outcomes.refused))?;
+        affected.max_by_key(|node| (node.outcomes.failed, node.outcomes.refused))?;
     let (noun, outage_severity) = match kind {
         Kind::Lookup => ("lookups", Severity::Failing),
         Kind::Report => ("reports", Severity::WritesDown),
@@ -142,7 +142,7 @@ fn failing_calls_finding(kind: Kind, calls: &[NodeCalls]) -> Option<Finding> {
 /// True if the whole cluster fails most calls of a kind, or serves none. Refused calls don't count while other callers
 /// are served, because any client can cause them, for example with a wrong token.
 fn is_outage(kind: Kind, calls: &[NodeCalls]) -> bool {
-    let all = || calls.iter().map(|calls| &calls.outcomes);
+    let all = || calls.iter().map(|node| &node.outcomes);
     let of_kind = || all().filter(|outcomes| outcomes.kind() == kind);
     let succeeded: u64 = of_kind().map(|outcomes| outcomes.succeeded).sum();
     let failed: u64 = of_kind().map(|outcomes| outcomes.failed).sum();
@@ -167,6 +167,7 @@ mod tests {
     #[test]
     fn the_calls_of_all_nodes_decide_the_severity() {
         use Kind::{Heartbeat, Lookup, Report};
+        // The finding is about the kind of the first element. The counts are: succeeded, failed, refused.
         for (nodes, expected) in [
             ([calls(Lookup, 10, 9, 0), calls(Report, 0, 9, 0)], None),
             ([calls(Lookup, 0, 0, 100), calls(Report, 5, 0, 0)], Some(Severity::Failing)),
@@ -176,7 +177,7 @@ mod tests {
             ([calls(Report, 0, 0, 100), calls(Lookup, 5, 0, 0)], Some(Severity::Degraded)),
             ([calls(Report, 0, 100, 0), calls(Heartbeat, 500, 0, 0)], Some(Severity::WritesDown)),
         ] {
-            let finding = failing_calls_finding(nodes[0].outcomes.kind(), &nodes);
+            let finding = unsuccessful_calls_finding(nodes[0].outcomes.kind(), &nodes);
             assert_eq!(finding.map(|finding| finding.severity), expected, "{nodes:?}");
         }
     }

@@ -21,7 +21,7 @@ impl Health {
 
     /// Updates the readiness, and logs a change. Must be called periodically.
     pub(crate) fn update_readiness(&self) {
-        let reason = self.evaluate_readiness();
+        let reason = self.determine_unready_reason();
         let was_ready = self.context.replace_unready_reason(reason.clone()).is_none();
         match reason {
             None if !was_ready => tracing::info!("this node is ready"),
@@ -31,7 +31,7 @@ impl Health {
     }
 
     /// Describes for operators why this node isn't ready; `None` if it is ready.
-    fn evaluate_readiness(&self) -> Option<String> {
+    fn determine_unready_reason(&self) -> Option<String> {
         let context = &self.context;
         if context.stopping.is_cancelled() {
             return Some("stopping".into());
@@ -71,7 +71,7 @@ impl Health {
                 "the digest at log index {index} differs from the leader's: the state of this node has diverged"
             ));
         }
-        let index = self.storage.log.current().replaced_committed()?;
+        let index = self.storage.log.current().first_lost_commit_index()?;
         let help = RejoinHelp(&self.context.config.data_dir);
         Some(format!(
             "the cluster has lost log entries from {index} on, which were committed, because another node runs with an \

@@ -2,9 +2,10 @@
 //! up.
 //!
 //! If the cluster has no leader, a node becomes ready after two election timeouts and stays ready, because lookups must
-//! work without a quorum. A learner has no data of its own and waits for a leader. A node's *staleness* is the time
-//! since it last had applied all committed entries. A stale node is unready only while it knows of a much fresher peer,
-//! so the freshest node is always ready.
+//! work without a quorum. A learner has no data of its own and waits for a leader.
+//!
+//! A node is *current* while it has applied all committed entries, and its *staleness* is the time since it last was. A
+//! stale node is unready only while it knows of a much fresher peer, so the freshest node is always ready.
 //!
 //! The caller supplies all observations and times.
 
@@ -75,8 +76,8 @@ impl NotCaughtUp {
 pub(super) struct ReadinessTracker {
     limits: ReadinessLimits,
     /// Log index that must be applied before the node is ready for the first time.
-    target: u64,
-    /// True if a leader was heard, so that `target` includes its commit index.
+    target_index: u64,
+    /// True if a leader was heard, so that `target_index` includes its commit index.
     has_heard_leader: bool,
     /// Value of [`Observation::since_start`] from which a ready node has been too stale.
     too_stale_since: Option<Duration>,
@@ -97,7 +98,7 @@ impl ReadinessTracker {
     pub(super) fn new(limits: ReadinessLimits, committed: u64) -> ReadinessTracker {
         ReadinessTracker {
             limits,
-            target: committed,
+            target_index: committed,
             has_heard_leader: false,
             too_stale_since: None,
             phase: Phase::Loading,
@@ -111,12 +112,12 @@ impl ReadinessTracker {
             && !self.has_heard_leader
         {
             self.has_heard_leader = true;
-            self.target = self.target.max(commit);
+            self.target_index = self.target_index.max(commit);
         }
         let reason = match self.phase {
-            Phase::Loading => self.still_loading(observed).or_else(|| self.still_behind(observed)),
-            Phase::Ready => self.fallen_behind(observed),
-            Phase::Lagging => self.still_behind(observed),
+            Phase::Loading => self.loading_reason(observed).or_else(|| self.lagging_reason(observed)),
+            Phase::Ready => self.track_staleness(observed),
+            Phase::Lagging => self.lagging_reason(observed),
         };
         self.phase = match (reason, self.phase) {
             (None, _) => Phase::Ready,
@@ -127,10 +128,10 @@ impl ReadinessTracker {
     }
 
     /// Returns what a node still waits for after its start.
-    fn still_loading(&self, observed: &Observation) -> Option<NotCaughtUp> {
-        if observed.applied < self.target {
+    fn loading_reason(&self, observed: &Observation) -> Option<NotCaughtUp> {
+        if observed.applied < self.target_index {
             let role = if observed.is_learner { "learner" } else { "node" };
-            return Some(NotCaughtUp::Applying { role, applied: observed.applied, target: self.target });
+            return Some(NotCaughtUp::Applying { role, applied: observed.applied, target: self.target_index });
         }
         if self.has_heard_leader {
             return None;
@@ -147,8 +148,8 @@ impl ReadinessTracker {
         None
     }
 
-    /// Returns why a ready node becomes unready.
-    fn fallen_behind(&mut self, observed: &Observation) -> Option<NotCaughtUp> {
+    /// Times how long a ready node has been too stale, and returns a reason once that reaches [`CATCH_UP_TIME`].
+    fn track_staleness(&mut self, observed: &Observation) -> Option<NotCaughtUp> {
         if observed.staleness <= self.limits.max_staleness || !self.has_fresher_peer(observed) {
             self.too_stale_since = None;
             return None;
@@ -162,7 +163,7 @@ impl ReadinessTracker {
     }
 
     /// Returns why an unready node stays unready.
-    fn still_behind(&self, observed: &Observation) -> Option<NotCaughtUp> {
+    fn lagging_reason(&self, observed: &Observation) -> Option<NotCaughtUp> {
         if observed.staleness <= self.limits.max_staleness / 2 {
             return None;
         }

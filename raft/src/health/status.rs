@@ -23,9 +23,9 @@ impl Health {
     /// Answers the status request of a peer, and checks that the peer's disk isn't an outdated copy.
     pub(crate) fn peer_status(&self, request: &wire::PeerStatusRequest) -> wire::PeerStatusResponse {
         let context = &self.context;
-        let identity = self.membership.bootstrap_state.state();
+        let own_disk = self.membership.bootstrap_state.state();
         // The caller's disk is checked even before Raft runs here, because all nodes may start at the same time.
-        let is_same_cluster = identity.cluster_id.is_some_and(|id| request.cluster_id.as_ref() == id.to_be_bytes());
+        let is_same_cluster = own_disk.cluster_id.is_some_and(|id| request.cluster_id.as_ref() == id.to_be_bytes());
         let caller_disk = request.disk.as_ref().filter(|_| is_same_cluster).map(DiskState::from_wire);
         let disk_rejection = caller_disk.and_then(|state| context.disk_history.check(&state).err());
         let metrics = context.metrics();
@@ -34,17 +34,17 @@ impl Health {
         peer_names.sort();
         let members = match &metrics {
             Some(metrics) if has_members(metrics) => announced_members(metrics),
-            // Until the log has a membership, the members are the founders that this node has agreed to.
-            _ => identity.promise.iter().flat_map(Promise::as_members).map(|member| member_to_wire(&member)).collect(),
+            // Until the log has a membership, report the nodes with which this node promised to create a cluster.
+            _ => own_disk.promise.iter().flat_map(Promise::as_members).map(|member| member_to_wire(&member)).collect(),
         };
         let log = self.storage.log.store().state();
         let (term, leader) = metrics.as_ref().map_or((0, None), |metrics| saved_term_and_leader(metrics, log.vote));
         let outcomes = self.outcomes.lock().clone();
         wire::PeerStatusResponse {
             node_name: context.config.node_name.clone(),
-            node_id: identity.node_id,
-            cluster_id: identity.cluster_id.map(|id| id.to_be_bytes().to_vec()).unwrap_or_default().into(),
-            promise: identity.promise.as_ref().map(promise_to_wire),
+            node_id: own_disk.node_id,
+            cluster_id: own_disk.cluster_id.map(|id| id.to_be_bytes().to_vec()).unwrap_or_default().into(),
+            promise: own_disk.promise.as_ref().map(promise_to_wire),
             peer_names,
             wall_us: wall_us(),
             members,
@@ -88,7 +88,7 @@ impl Health {
     pub(crate) fn status(&self) -> NodeStatus {
         let Self { context, storage, .. } = self;
         let published = &context.state.published;
-        let identity = self.membership.bootstrap_state.state();
+        let own_disk = self.membership.bootstrap_state.state();
         // Read in this order, so that purged <= snapshot <= applied <= committed.
         let purged_index = storage.purged_index();
         let snapshot_index = storage.snapshot_index();
@@ -102,15 +102,16 @@ impl Health {
         let knows_cluster_time = stale_ms < UNKNOWN_STALE_MS && summary.meta_was_set;
         let cluster_time_us = knows_cluster_time.then(|| published.now_us());
         let now_us = cluster_time_us.unwrap_or(wall_us);
-        let own_meta = &context.config.meta;
-        let meta = if summary.meta_was_set { &summary.meta } else { own_meta };
+        // This node's flags apply until a leader has logged the settings of the cluster.
+        let configured_meta = &context.config.meta;
+        let meta = if summary.meta_was_set { &summary.meta } else { configured_meta };
         let snapshot = storage.snapshots.latest();
         let mut status = NodeStatus {
             node_name: context.config.node_name.clone(),
-            node_id: identity.node_id,
+            node_id: own_disk.node_id,
             incarnation: storage.incarnation.load(Ordering::Relaxed),
             start_id: context.start_id,
-            cluster_id: identity.cluster_id,
+            cluster_id: own_disk.cluster_id,
             leader_changes: self.leader_changes.load(Ordering::Relaxed),
             last_log_index: log.last.map_or(0, |pos| pos.index),
             committed_index: log.committed.map_or(0, |pos| pos.index),
@@ -118,7 +119,7 @@ impl Health {
             snapshot_index,
             purged_index,
             snapshot_bytes: snapshot.as_ref().map_or(0, |generation| generation.bytes()),
-            max_entries: capacity(meta, own_meta.max_entries, &published.view.load().status()),
+            max_entries: capacity(meta, configured_meta.max_entries, &published.view.load().status()),
             snapshot_age_seconds: snapshot
                 .as_ref()
                 .map(|generation| now_us.saturating_sub(generation.manifest().taken_at_us) / 1_000_000),
@@ -170,7 +171,7 @@ impl Health {
         let (term, leader) = saved_term_and_leader(metrics, saved_vote);
         status.term = term;
         status.role = role(metrics.state);
-        status.leader = leader.filter(|_| leader == self.context.reachable_leader());
+        status.leader = leader.filter(|id| Some(*id) == self.context.reachable_leader());
         status.members = list_members(metrics, &self.context.dialer);
         status.quorum_margin = self.quorum_margin(metrics);
         if let Some(committed) = &metrics.local_committed {
@@ -184,8 +185,8 @@ impl Health {
         if metrics.state != ServerState::Leader {
             return None;
         }
-        let recent = self.context.config.timing.election_max;
-        let is_heard = |id| heard_ms(metrics, id).is_some_and(|ms| u128::from(ms) <= recent.as_millis());
+        let max_silence = self.context.config.timing.election_max;
+        let is_heard = |id| heard_ms(metrics, id).is_some_and(|ms| u128::from(ms) <= max_silence.as_millis());
         let has_space = |id| !self.context.has_low_disk_space(metrics, id);
         quorum_margin(metrics.membership_config.membership().get_joint_config(), |id| is_heard(id) && has_space(id))
     }

@@ -50,7 +50,7 @@ impl PeerLiveness {
         }
     }
 
-    /// True if a process runs that may have the disk of the member.
+    /// True if the member may be running with its disk.
     fn may_be_running(self) -> bool {
         matches!(self, Self::Alive | Self::Ahead | Self::NotResponding)
     }
@@ -59,11 +59,11 @@ impl PeerLiveness {
 /// Result of [`assess`], with an explanation for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RecoveryAssessment {
-    /// Recovery is pointless or would lose more than necessary. Never done.
+    /// Recovery is pointless or would lose more than necessary. The operator can't override this.
     Refuse(String),
-    /// A quorum may be alive, or another disk is better. Done only if the operator insists on a second cluster.
+    /// A quorum may be alive, or another disk is better. Proceeds only if the operator insists on a second cluster.
     Unsafe(String),
-    /// The quorum is lost. Done if the operator confirms; the text says what is lost.
+    /// The quorum is lost. Proceeds if the operator confirms; the text says what is lost.
     Lost(String),
 }
 
@@ -103,8 +103,8 @@ pub fn assess(
     // While a new disk replaces a lost disk, both are voters under one name, and a quorum needs only one of them.
     let names: BTreeSet<&String> = voters.iter().map(|voter| &voter.name).collect();
     let needed = quorum(names.len());
-    let running = others.iter().filter(|voter| voter.state.may_be_running()).count();
-    if running + usize::from(is_voter) >= needed {
+    let maybe_running = others.iter().filter(|voter| voter.state.may_be_running()).count();
+    if maybe_running + usize::from(is_voter) >= needed {
         let is_any_not_responding = others.iter().any(|voter| voter.state == PeerLiveness::NotResponding);
         let advice = if is_any_not_responding { CERTIFICATE_ADVICE } else { "" };
         return RecoveryAssessment::Unsafe(format!(
@@ -157,7 +157,7 @@ fn other_voters<'a>(voters: &[&'a Member], own_id: u64, liveness: &BTreeMap<u64,
 
 fn describe_voters(voters: &[OtherVoter<'_>]) -> String {
     let described: Vec<String> =
-        voters.iter().map(|voter| format!("{} {}", voter.name, describe(voter.state))).collect();
+        voters.iter().map(|voter| format!("{} {}", voter.name, describe_liveness(voter.state))).collect();
     described.join(", ")
 }
 
@@ -172,7 +172,7 @@ fn describe_role(own: Option<&Member>) -> &'static str {
 
 /// Returns why the state of a member forbids the recovery of another disk.
 fn objection(name: &str, state: PeerLiveness) -> Option<String> {
-    let described = describe(state);
+    let described = describe_liveness(state);
     match state {
         PeerLiveness::Ahead => Some(format!("{name} has newer data: recover that node instead")),
         PeerLiveness::InOtherCluster(_) => {
@@ -185,7 +185,7 @@ fn objection(name: &str, state: PeerLiveness) -> Option<String> {
     }
 }
 
-fn describe(state: PeerLiveness) -> String {
+fn describe_liveness(state: PeerLiveness) -> String {
     match state {
         PeerLiveness::Alive | PeerLiveness::Ahead => "is alive".into(),
         PeerLiveness::DiskLost => "has lost its disk".into(),
@@ -199,8 +199,13 @@ fn describe(state: PeerLiveness) -> String {
 #[cfg(test)]
 #[expect(clippy::unwrap_used, reason = "a test that cannot go on panics")]
 mod tests {
+    use super::PeerLiveness::{Ahead, Alive, DeclaredLost, DiskLost, InOtherCluster, NotResponding, Unknown};
     use super::*;
 
+    /// Node id of the disk that is assessed.
+    const OWN_ID: u64 = 1;
+
+    /// Parses members such as `a1 b2?`: a one-letter name, the node id, and `?` for a learner.
     fn members(text: &str) -> Vec<Member> {
         let member = |word: &str| {
             let (name, id) = word.trim_end_matches('?').split_at(1);
@@ -209,16 +214,18 @@ mod tests {
         text.split_whitespace().map(member).collect()
     }
 
-    fn liveness_of(code: u32) -> PeerLiveness {
-        match code {
-            0 => PeerLiveness::DeclaredLost,
-            1 => PeerLiveness::DiskLost,
-            2 => PeerLiveness::InOtherCluster(9),
-            3 => PeerLiveness::NotResponding,
-            4 => PeerLiveness::Alive,
-            5 => PeerLiveness::Unknown,
-            _ => PeerLiveness::Ahead,
+    /// Returns every way to assign a state to each of the other members.
+    fn liveness_combinations(members: &[Member]) -> Vec<BTreeMap<u64, PeerLiveness>> {
+        let mut combinations: Vec<BTreeMap<u64, PeerLiveness>> = vec![BTreeMap::new()];
+        for member in members.iter().filter(|member| member.node_id != OWN_ID) {
+            for mut liveness in std::mem::take(&mut combinations) {
+                for state in [Alive, Ahead, DiskLost, InOtherCluster(9), NotResponding, Unknown, DeclaredLost] {
+                    liveness.insert(member.node_id, state);
+                    combinations.push(liveness.clone());
+                }
+            }
         }
+        combinations
     }
 
     #[test]
@@ -231,7 +238,7 @@ mod tests {
             (Some(7), "a1", "the only voter"),
             (Some(7), "a1 b2?", "the only voter"),
         ] {
-            let found = assess(cluster, 1, &members(text), &none);
+            let found = assess(cluster, OWN_ID, &members(text), &none);
             assert!(matches!(&found, RecoveryAssessment::Refuse(why) if why.contains(part)), "{text}: {found:?}");
         }
     }
@@ -241,35 +248,34 @@ mod tests {
     fn assesses_every_combination_of_answers() {
         for text in ["a1 b2 c3", "a1 b2 c3 d4 e5", "a1? b2 c3 d4", "b2 c3"] {
             let members = members(text);
-            let others: Vec<&Member> = members.iter().filter(|member| member.node_id != 1).collect();
-            for code in 0..7u32.pow(others.len() as u32) {
-                let codes: Vec<u32> = (0..others.len() as u32).map(|i| code / 7u32.pow(i) % 7).collect();
-                let liveness =
-                    others.iter().zip(&codes).map(|(member, code)| (member.node_id, liveness_of(*code))).collect();
-                let voters = members.iter().filter(|member| member.voter).count();
-                let own = usize::from(members.iter().any(|member| member.node_id == 1 && member.voter));
-                let alive = codes.iter().filter(|code| matches!(code, 3 | 4 | 6)).count() + own;
-                let has_quorum = alive * 2 > voters;
-                let has_objection = codes.iter().any(|code| matches!(code, 2 | 3 | 6));
-                let is_unknown = !has_quorum && !has_objection && codes.contains(&5);
-                let healthy = has_quorum || has_objection || is_unknown;
-                let found = assess(Some(7), 1, &members, &liveness);
-                match &found {
+            let voters = members.iter().filter(|member| member.voter).count();
+            let own = members.iter().find(|member| member.node_id == OWN_ID);
+            let is_voter = own.is_some_and(|member| member.voter);
+            let is_learner = own.is_some_and(|member| !member.voter);
+            for liveness in liveness_combinations(&members) {
+                let states: Vec<PeerLiveness> = liveness.values().copied().collect();
+                let running = states.iter().filter(|state| matches!(state, Alive | Ahead | NotResponding)).count();
+                let has_quorum = (running + usize::from(is_voter)) * 2 > voters;
+                let has_objection =
+                    states.iter().any(|state| matches!(state, Ahead | InOtherCluster(_) | NotResponding));
+                let needs_lost_flag = !has_quorum && !has_objection && states.contains(&Unknown);
+                let may_need_certificate = has_quorum && states.contains(&NotResponding);
+                let is_unsafe = has_quorum || has_objection || needs_lost_flag;
+
+                let found = assess(Some(7), OWN_ID, &members, &liveness);
+                let case = format!("{text} {states:?}: {found:?}");
+                match found {
                     RecoveryAssessment::Unsafe(why) => {
-                        assert!(healthy, "{text} {codes:?}: {why}");
-                        assert_eq!(why.contains("--lost="), is_unknown, "{text} {codes:?}: {why}");
-                        assert_eq!(
-                            why.contains("--node-tls-cert-file"),
-                            has_quorum && codes.contains(&3),
-                            "{text} {codes:?}: {why}"
-                        );
+                        assert!(is_unsafe, "{case}");
+                        assert_eq!(why.contains("--lost="), needs_lost_flag, "{case}");
+                        assert_eq!(why.contains("--node-tls-cert-file"), may_need_certificate, "{case}");
                     }
                     RecoveryAssessment::Lost(why) => {
-                        assert!(!healthy, "{text} {codes:?}: {why}");
-                        assert_eq!(why.contains("only a learner"), text.starts_with("a1?"));
-                        assert_eq!(why.contains("no longer a member"), !text.contains('a'));
+                        assert!(!is_unsafe, "{case}");
+                        assert_eq!(why.contains("only a learner"), is_learner, "{case}");
+                        assert_eq!(why.contains("no longer a member"), own.is_none(), "{case}");
                     }
-                    RecoveryAssessment::Refuse(why) => panic!("{text} {codes:?}: {why}"),
+                    RecoveryAssessment::Refuse(_) => panic!("{case}"),
                 }
             }
         }

@@ -15,7 +15,7 @@ use crate::state::snapshot_load::{MissingSnapshot, load_snapshot};
 use crate::transport::channels::Dialer;
 use crate::transport::disk_history::pos_from_wire;
 use crate::transport::peer_statuses::PeerStatuses;
-use crate::types::{MemberNode, Payload, cluster_id_from_wire, member_from_wire, members_to_wire, single_voter};
+use crate::types::{MemberNode, Payload, cluster_id_from_wire, members_of, single_voter};
 use prefixd_index::SnapshotAborted;
 use prefixd_net::tls::ClientTls;
 use prefixd_storage::{
@@ -34,7 +34,7 @@ const READ_BYTES: usize = 8 << 20;
 /// Entries written into the snapshot at a time.
 const SLICE_ENTRIES: usize = 65_536;
 /// Longest wait for a member's answer.
-const ANSWER_WAIT: Duration = Duration::from_secs(2);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The reason why a disk can't be read or recovered.
 #[derive(Debug, thiserror::Error)]
@@ -130,8 +130,8 @@ pub struct DiskSummary {
     pub digest: u128,
 }
 
-/// A disk locked by this process, with its whole log applied in memory. Opening it does not count as a start, but
-/// sets damaged snapshots aside.
+/// A disk locked by this process, with its whole log applied in memory. Opening it doesn't count as a start of the
+/// node, but *sets aside* damaged snapshots: it renames them, so that they are no longer loaded.
 pub struct SurvivingDisk {
     identity: Identity,
     dir: DataDir,
@@ -174,7 +174,7 @@ impl SurvivingDisk {
         loaded.check_complete(data_dir)?;
         let mut state = loaded.state;
         replay(&log, &mut state)?;
-        let members = members_to_wire(&state.membership).into_iter().map(member_from_wire).collect();
+        let members = members_of(&state.membership);
         Ok(SurvivingDisk { identity, dir, log, snapshots, state, members })
     }
 
@@ -186,7 +186,7 @@ impl SurvivingDisk {
             node_id: self.identity.node_id,
             cluster_id: self.identity.cluster_id,
             members: self.members.clone(),
-            last: self.last(),
+            last: self.last_pos(),
             committed: log.committed.map_or(0, |pos| pos.index),
             entries: self.state.index.totals().entries,
             digest: self.state.index.digest(),
@@ -204,8 +204,11 @@ impl SurvivingDisk {
         lost: &[String],
         tls: Option<ClientTls>,
     ) -> Result<BTreeMap<u64, PeerLiveness>, LostVotersError> {
-        let own =
-            DiskPosition { cluster_id: self.identity.cluster_id, node_id: self.identity.node_id, last: self.last() };
+        let own = DiskPosition {
+            cluster_id: self.identity.cluster_id,
+            node_id: self.identity.node_id,
+            last: self.last_pos(),
+        };
         ask_members(Arc::new(Dialer::new(peers, tls)), &self.identity.node_name, own, &self.members, lost).await
     }
 
@@ -219,28 +222,29 @@ impl SurvivingDisk {
     /// # Errors
     /// The disk can't be written, or does not read back what was written.
     pub fn recover(mut self, cluster_id: u128) -> Result<Recovered, RecoverError> {
-        let at = self.write_snapshot(cluster_id)?;
+        let snapshot_pos = self.write_snapshot(cluster_id)?;
         self.change_identity(cluster_id)?;
-        self.drop_old_cluster(at)?;
+        self.drop_old_cluster(snapshot_pos)?;
         let entries = self.state.index.totals().entries;
         let digest = self.state.index.digest();
-        Ok(Recovered { cluster_id, entries, digest, index: at.index })
+        Ok(Recovered { cluster_id, entries, digest, index: snapshot_pos.index })
     }
 
     /// Position of the last entry in the log or the snapshot.
-    fn last(&self) -> Option<LogPos> {
+    fn last_pos(&self) -> Option<LogPos> {
         self.log.state().last.max(self.state.applied)
     }
 
     /// Writes the state as the first snapshot of the new cluster, at the index after the old cluster's last one.
     fn write_snapshot(&mut self, cluster_id: u128) -> Result<LogPos, RecoverError> {
-        let last = self.last().ok_or(RecoverError::EmptyLog)?;
-        let at = LogPos { term: last.term, index: last.index + 1 };
+        let last = self.last_pos().ok_or(RecoverError::EmptyLog)?;
+        let snapshot_pos = LogPos { term: last.term, index: last.index + 1 };
         let id = self.identity.node_id;
         let addr = self.members.iter().find(|member| member.node_id == id).map(|member| member.addr.clone());
+        // The membership stores an unknown address as empty.
         let node = MemberNode { name: self.identity.node_name.clone(), addr: addr.unwrap_or_default() };
         let membership = single_voter(id, node)?;
-        let point = SnapshotPoint::of_index(&mut self.state.index, at, membership);
+        let point = SnapshotPoint::of_index(&mut self.state.index, snapshot_pos, membership);
         let mut writer = self.snapshots.begin()?;
         loop {
             let slice = self.state.index.snapshot_slice(SLICE_ENTRIES)?;
@@ -255,7 +259,7 @@ impl SurvivingDisk {
         self.state.index.abort_snapshot();
         let manifest = snapshot_codec::manifest(cluster_id, &point, writer.records())?;
         snapshot_codec::publish(writer, manifest)?;
-        Ok(at)
+        Ok(snapshot_pos)
     }
 
     /// Makes the disk belong to the new cluster.
@@ -265,14 +269,15 @@ impl SurvivingDisk {
         Ok(identity.write(&self.dir.identity_path())?)
     }
 
-    /// Removes the log, vote and snapshots of the old cluster. If interrupted, the next start does or ignores the rest.
-    fn drop_old_cluster(&self, at: LogPos) -> Result<(), RecoverError> {
+    /// Replaces the old cluster's vote, purges its log and sets its snapshots aside. The node can start even if this is
+    /// interrupted.
+    fn drop_old_cluster(&self, snapshot_pos: LogPos) -> Result<(), RecoverError> {
         let voted_term = self.log.state().vote.map_or(0, |vote| vote.term);
-        let term = voted_term.max(at.term) + 1;
+        let term = voted_term.max(snapshot_pos.term) + 1;
         let vote = Vote { term, voted_for: Some(self.identity.node_id), committed: false };
         self.log.save_vote(vote)?;
-        self.log.purge(at)?;
-        self.log.save_committed(Some(at));
+        self.log.purge(snapshot_pos)?;
+        self.log.save_committed(Some(snapshot_pos));
         self.log.close()?;
         // The latest generation comes first, and is the snapshot of the new cluster.
         for old in self.snapshots.generations().into_iter().skip(1) {
@@ -282,7 +287,7 @@ impl SurvivingDisk {
     }
 }
 
-/// Determines the state of all `members` other than the disk `own`, by id. `lost` is as in [`SurvivingDisk::ask_members`].
+/// Returns the liveness of all `members` except `own`, by node id. See [`SurvivingDisk::ask_members`] for `lost`.
 pub(crate) async fn ask_members(
     dialer: Arc<Dialer>,
     own_name: &str,
@@ -292,17 +297,17 @@ pub(crate) async fn ask_members(
 ) -> Result<BTreeMap<u64, PeerLiveness>, LostVotersError> {
     let others = Vec::from_iter(members.iter().filter(|member| member.node_id != own.node_id));
     check_lost_names(lost, &others)?;
-    let statuses = PeerStatuses::new(dialer.clone(), own_name.to_owned(), ANSWER_WAIT);
-    let mut liveness = BTreeMap::new();
+    let statuses = PeerStatuses::new(dialer.clone(), own_name.to_owned(), ANSWER_TIMEOUT);
+    let mut liveness_by_id = BTreeMap::new();
     for member in others {
         // An earlier disk of this node has the same address.
         if member.name == own_name {
-            liveness.insert(member.node_id, PeerLiveness::DiskLost);
+            liveness_by_id.insert(member.node_id, PeerLiveness::DiskLost);
             continue;
         }
         let addr = dialer.addr(&member.name, &member.addr);
         let is_declared_lost = lost.contains(&member.name);
-        let state = match statuses.ask(&addr).await {
+        let liveness = match statuses.ask(&addr).await {
             Ok(status) => {
                 let cluster_id = cluster_id_from_wire(&status.cluster_id).ok();
                 let found = DiskPosition { cluster_id, node_id: status.node_id, last: pos_from_wire(status.last) };
@@ -312,12 +317,12 @@ pub(crate) async fn ask_members(
             Err(_) if is_declared_lost => PeerLiveness::DeclaredLost,
             Err(_) => PeerLiveness::Unknown,
         };
-        if is_declared_lost && matches!(state, PeerLiveness::Alive | PeerLiveness::Ahead) {
+        if is_declared_lost && matches!(liveness, PeerLiveness::Alive | PeerLiveness::Ahead) {
             return Err(LostVotersError::Alive { name: member.name.clone(), addr });
         }
-        liveness.insert(member.node_id, state);
+        liveness_by_id.insert(member.node_id, liveness);
     }
-    Ok(liveness)
+    Ok(liveness_by_id)
 }
 
 /// Fails unless each name in `lost` is that of a voter in `others`.
@@ -362,7 +367,7 @@ fn replay(log: &RedbLog, state: &mut AppliedState) -> Result<(), RecoverError> {
 
 /// True if a connection can be opened.
 async fn accepts_connections(addr: &str) -> bool {
-    matches!(tokio::time::timeout(ANSWER_WAIT, TcpStream::connect(addr)).await, Ok(Ok(_)))
+    matches!(tokio::time::timeout(ANSWER_TIMEOUT, TcpStream::connect(addr)).await, Ok(Ok(_)))
 }
 
 #[cfg(test)]

@@ -100,7 +100,7 @@ impl Peers for SimPeers {
 
     async fn promise(&self, peer: &Peer, promise: &Promise) -> Result<PromiseAnswer, AskError> {
         let promise = promise.clone();
-        self.call(peer, move |process| Some(ready(process.bootstrap.answer(&process.identity, &promise)))).await
+        self.call(peer, move |process| Some(ready(process.bootstrap.answer_promise(&process.identity, &promise)))).await
     }
 
     async fn join(&self, peer: &Peer, ask: &JoinRequest) -> Result<JoinAnswer, AskError> {

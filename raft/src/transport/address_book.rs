@@ -103,7 +103,8 @@ mod tests {
     #[test]
     fn maps_former_addresses_to_the_current_one() {
         let book = AddressBook::default();
-        assert!(!book.update(&[member(2, "b", "b:1")]) && book.current_address("b", "b:1") == "b:1");
+        assert!(!book.update(&[member(2, "b", "b:1")]));
+        assert_eq!(book.current_address("b", "b:1"), "b:1");
         assert!(book.update(&[member(2, "b", "b:2")]));
         assert!(!book.update(&[member(2, "b", "b:2")]));
         assert!(book.update(&[member(2, "b", "b:3")]));
@@ -113,14 +114,16 @@ mod tests {
         assert_eq!(book.current_address("a", "b:1"), "b:1", "another name");
         // The member is back at its first address, and a new disk of its name has the second one.
         assert!(book.update(&[member(2, "b", "b:1"), member(5, "b", "b:2")]));
-        assert_eq!((book.current_address("b", "b:1"), book.current_address("b", "b:3")), ("b:1".into(), "b:1".into()));
+        assert_eq!(book.current_address("b", "b:1"), "b:1");
+        assert_eq!(book.current_address("b", "b:3"), "b:1");
         assert_eq!(book.current_address("b", "b:2"), "b:2");
     }
 
     #[test]
     fn finds_founders_whose_addresses_were_added_later() {
         let book = AddressBook::default();
-        assert!(!book.update(&[member(2, "b", "")]) && book.current_address("b", "").is_empty());
+        assert!(!book.update(&[member(2, "b", "")]));
+        assert_eq!(book.current_address("b", ""), "");
         assert!(!book.update(&[member(2, "b", "b:1")]), "no address has changed");
         assert_eq!(book.current_address("b", ""), "b:1");
     }

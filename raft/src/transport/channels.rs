@@ -49,7 +49,7 @@ pub(crate) enum Purpose {
 /// Opens and caches the channels to peers.
 pub(crate) struct Dialer {
     /// Addresses of the peer list, by name.
-    listed: HashMap<String, String>,
+    peer_list: HashMap<String, String>,
     tls: Option<ClientTls>,
     pub(crate) address_book: AddressBook,
     pub(crate) resolver: Arc<Resolver>,
@@ -58,16 +58,22 @@ pub(crate) struct Dialer {
 
 impl Dialer {
     pub(crate) fn new(peers: &[Peer], tls: Option<ClientTls>) -> Self {
-        let listed = peers.iter().map(|peer| (peer.name.clone(), peer.addr.clone())).collect();
-        Self { listed, tls, address_book: AddressBook::default(), resolver: Arc::default(), channels: Mutex::default() }
+        let peer_list = peers.iter().map(|peer| (peer.name.clone(), peer.addr.clone())).collect();
+        Self {
+            peer_list,
+            tls,
+            address_book: AddressBook::default(),
+            resolver: Arc::default(),
+            channels: Mutex::default(),
+        }
     }
 
     /// Returns the address at which to call a member. The peer list takes precedence over `announced`, the member's
     /// address in the current or an earlier membership. A missing address is empty, as in the stored membership, and
     /// calls to it fail with [`PeerError::NoAddress`].
     pub(crate) fn addr(&self, name: &str, announced: &str) -> String {
-        match self.listed.get(name) {
-            Some(listed) => listed.clone(),
+        match self.peer_list.get(name) {
+            Some(addr) => addr.clone(),
             None => self.address_book.current_address(name, announced),
         }
     }
@@ -106,9 +112,10 @@ impl Dialer {
         let connector = Connector { resolver: self.resolver.clone(), addr: addr.to_owned(), stall_timeout };
         Ok(match self.tls.clone() {
             Some(tls) => {
-                endpoint.connect_with_connector_lazy(service_fn(move |_: Uri| connector.clone().tls(tls.clone())))
+                let connect = move |_: Uri| connector.clone().connect_tls(tls.clone());
+                endpoint.connect_with_connector_lazy(service_fn(connect))
             }
-            None => endpoint.connect_with_connector_lazy(service_fn(move |_: Uri| connector.clone().plain())),
+            None => endpoint.connect_with_connector_lazy(service_fn(move |_: Uri| connector.clone().connect_plain())),
         })
     }
 
@@ -140,14 +147,17 @@ struct Connector {
 }
 
 impl Connector {
-    async fn plain(self) -> io::Result<TokioIo<CheckedStream<TcpStream>>> {
-        let tcp = self.tcp().await?;
+    async fn connect_plain(self) -> io::Result<TokioIo<CheckedStream<TcpStream>>> {
+        let tcp = self.connect_tcp().await?;
         Ok(TokioIo::new(CheckedStream::new(tcp, self.stall_timeout)))
     }
 
-    async fn tls(self, current_config: ClientTls) -> io::Result<TokioIo<CheckedStream<impl AsyncRead + AsyncWrite>>> {
+    async fn connect_tls(
+        self,
+        current_config: ClientTls,
+    ) -> io::Result<TokioIo<CheckedStream<impl AsyncRead + AsyncWrite>>> {
         let config = current_config();
-        let tcp = self.tcp().await?;
+        let tcp = self.connect_tcp().await?;
         let handshake = tls::handshake(tcp, &self.addr, None, config);
         let stream = within_connect_timeout("no TLS handshake", handshake).await;
         // The IP address may belong to another host by now.
@@ -155,7 +165,7 @@ impl Connector {
         Ok(TokioIo::new(CheckedStream::new(stream, self.stall_timeout)))
     }
 
-    async fn tcp(&self) -> io::Result<TcpStream> {
+    async fn connect_tcp(&self) -> io::Result<TcpStream> {
         let tcp = within_connect_timeout("no connection", self.resolver.connect(&self.addr)).await?;
         tcp.set_nodelay(true)?;
         limit_stalls(&SockRef::from(&tcp), self.stall_timeout);

@@ -32,21 +32,21 @@ struct Backlog {
     interval_start: Instant,
     /// Bytes of the current interval.
     bytes: usize,
-    /// Bytes per second in the previous interval.
-    rate: f64,
+    /// Transfer rate of the previous interval.
+    bytes_per_s: f64,
 }
 
 impl Backlog {
     fn record_answer(&mut self, now: Instant) {
         let elapsed = now - self.interval_start;
         if elapsed >= PING_INTERVAL {
-            *self = Self { interval_start: now, bytes: 0, rate: self.bytes as f64 / elapsed.as_secs_f64() };
+            *self = Self { interval_start: now, bytes: 0, bytes_per_s: self.bytes as f64 / elapsed.as_secs_f64() };
         }
     }
 
     /// Time to transfer the bytes of the current interval at the measured rate, or at least at [`MIN_RATE`].
     fn drain_time(&self) -> Duration {
-        Duration::from_secs_f64(self.bytes as f64 / self.rate.max(MIN_RATE as f64))
+        Duration::from_secs_f64(self.bytes as f64 / self.bytes_per_s.max(MIN_RATE as f64))
     }
 }
 
@@ -56,7 +56,7 @@ impl<S> CheckedStream<S> {
             stream,
             stall_timeout,
             unanswered_since: None,
-            backlog: Backlog { interval_start: Instant::now(), bytes: 0, rate: 0.0 },
+            backlog: Backlog { interval_start: Instant::now(), bytes: 0, bytes_per_s: 0.0 },
             timer: Box::pin(tokio::time::sleep(stall_timeout)),
         }
     }
@@ -150,19 +150,20 @@ mod tests {
         stream.write_all(&[0; 160 << 10]).await.unwrap();
         sleep(PING_INTERVAL * 2).await;
         stream.write_all(&[0; 160 << 10]).await.unwrap();
+        // The stall timeout, plus the first write at `MIN_RATE`, minus the sleep.
         assert_eq!(seconds_until_failure(&mut stream).await, 3 + 10 - 2);
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_limit_follows_the_rate_that_the_peer_has_answered() {
-        for (seconds_per_message, expected) in [(1, 3 + 1), (8, 3 + 8)] {
+        for seconds_per_message in [1, 8] {
             let (mut stream, mut proxy) = connect();
             stream.write_all(&[0; 1 << 20]).await.unwrap();
             sleep(Duration::from_secs(seconds_per_message)).await;
             proxy.write_u8(0).await.unwrap();
             stream.read_u8().await.unwrap();
             stream.write_all(&[0; 1 << 20]).await.unwrap();
-            assert_eq!(seconds_until_failure(&mut stream).await, expected);
+            assert_eq!(seconds_until_failure(&mut stream).await, STALL_TIMEOUT.as_secs() + seconds_per_message);
         }
     }
 }

@@ -53,6 +53,7 @@ impl DiskHistory {
     pub(crate) fn check(&self, disk: &DiskState) -> Result<(), OutdatedDisk> {
         let mut records = self.0.lock();
         let record = record_of(&mut records, disk.node_id);
+        // Two copies of a disk count the same number of starts, but draw different ids.
         let is_second_copy = disk.incarnation == record.incarnation && disk.start_id != record.start_id;
         if disk.incarnation < record.incarnation || is_second_copy {
             return Err(OutdatedDisk::MissedStart { starts: record.incarnation });
@@ -100,9 +101,9 @@ impl DiskHistory {
     }
 
     /// Merges a peer's history into this history.
-    pub(crate) fn merge(&self, known: &[wire::DiskRecord]) {
+    pub(crate) fn merge(&self, peer_records: &[wire::DiskRecord]) {
         let mut records = self.0.lock();
-        for theirs in known {
+        for theirs in peer_records {
             let record = record_of(&mut records, theirs.node_id);
             if theirs.incarnation > record.incarnation {
                 record.incarnation = theirs.incarnation;
@@ -239,6 +240,7 @@ mod tests {
         assert_eq!(other.to_wire(), history().to_wire());
         other.merge(&[wire::DiskRecord { node_id: NODE, incarnation: 1, start_id: 11, ..Default::default() }]);
         assert_eq!(other.to_wire(), history().to_wire());
-        assert!(other.check(&DiskState { incarnation: 2, ..disk() }).is_err());
+        let error = other.check(&DiskState { incarnation: 2, ..disk() }).unwrap_err();
+        assert!(matches!(error, OutdatedDisk::MissedStart { starts: 3 }), "{error}");
     }
 }

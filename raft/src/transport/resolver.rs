@@ -3,6 +3,8 @@
 //! Name lookups run in the background, at most one for each peer, and a result is kept until a later lookup succeeds. A
 //! connection waits for DNS only if no address is known. A peer's own requests reveal its address too, which helps
 //! while DNS still returns the address of a replaced pod.
+//!
+//! A *target* is a peer's host:port, and an *address* is an IP address and port at which it may be reached.
 
 use crate::finding_codes as codes;
 use futures::StreamExt;
@@ -17,10 +19,10 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-/// Shortest pause between two lookups of a name while connections are attempted.
-const LOOKUP_PAUSE: Duration = Duration::from_millis(500);
-/// Pause between two background lookups of a name.
-const REFRESH_PAUSE: Duration = Duration::from_secs(5);
+/// Shortest pause between two lookups of a target while connections are attempted.
+const CONNECTING_LOOKUP_PAUSE: Duration = Duration::from_millis(500);
+/// Pause between two background lookups of a target.
+const BACKGROUND_LOOKUP_PAUSE: Duration = Duration::from_secs(5);
 /// Duration above which a lookup is reported as slow.
 const SLOW_LOOKUP: Duration = Duration::from_secs(1);
 /// Time for which a finished slow lookup is reported, unless a later lookup finishes.
@@ -32,21 +34,21 @@ const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of remembered peers. Above it, all are forgotten.
 const MAX_HOSTS: usize = 256;
 
-/// Resolves host:port. Blocks.
+/// Resolves a target. Blocks.
 type Lookup = Arc<dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync>;
 
-/// The IP addresses of peers, by host:port.
+/// The IP addresses of peers, by target.
 pub(crate) struct Resolver {
     lookup: Lookup,
     hosts: Mutex<BTreeMap<String, Arc<Mutex<Host>>>>,
 }
 
-/// What is known about one host:port.
+/// What is known about one target.
 #[derive(Default)]
 struct Host {
     /// Result of the last successful lookup.
     resolved: Vec<SocketAddr>,
-    /// Source of the peer's last request.
+    /// The IP address from which the peer's last request came, with the port of the target.
     source: Option<SocketAddr>,
     /// Address of the last connection.
     connected: Option<SocketAddr>,
@@ -64,10 +66,10 @@ struct FinishedLookup {
     error: Option<Arc<io::Error>>,
 }
 
-/// A name whose lookup takes longer than [`SLOW_LOOKUP`].
+/// A lookup that takes longer than [`SLOW_LOOKUP`].
 #[derive(Clone, Debug)]
 pub(crate) struct SlowLookup {
-    /// host:port of the peer.
+    /// The target that was looked up.
     pub(crate) name: String,
     /// Time that the lookup took, or has taken so far.
     pub(crate) duration: Duration,
@@ -109,8 +111,8 @@ impl Host {
     }
 
     /// The last lookup if it was slow, or else the lookup in flight if it is slow.
-    fn slow_lookup(&self, name: &str, now: Instant) -> Option<SlowLookup> {
-        let name = name.to_owned();
+    fn slow_lookup(&self, target: &str, now: Instant) -> Option<SlowLookup> {
+        let name = target.to_owned();
         if let Some(last) = &self.last_lookup
             && last.duration > SLOW_LOOKUP
             && now.saturating_duration_since(last.ended) < REPORT_PERIOD
@@ -135,7 +137,7 @@ impl Resolver {
         Self { lookup: Arc::new(lookup), hosts: Mutex::default() }
     }
 
-    /// Records that a request of the peer with the address `target` (host:port) came from this IP address.
+    /// Records that a request of the peer at `target` came from `ip`.
     pub(crate) fn record_source(&self, target: &str, ip: IpAddr) {
         let port = target.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
         if let Some(port) = port
@@ -153,12 +155,12 @@ impl Resolver {
         host.suspect = host.connected;
     }
 
-    /// Looks up a name in the background if that is due, so that its address is current when DNS goes down.
+    /// Looks up `target` in the background if that is due, so that its address is current when DNS goes down.
     pub(crate) fn refresh(&self, target: &str) {
-        self.start_lookup(target, &self.host(target), REFRESH_PAUSE);
+        self.start_lookup(target, &self.host(target), BACKGROUND_LOOKUP_PAUSE);
     }
 
-    /// Connects to host:port. Attempts at the known addresses start [`HEAD_START`] apart, and the first connection
+    /// Connects to `target`. Attempts at the known addresses start [`HEAD_START`] apart, and the first connection
     /// wins. The caller must limit the time.
     ///
     /// # Errors
@@ -170,7 +172,7 @@ impl Resolver {
         let mut tried_at: HashMap<SocketAddr, Instant> = HashMap::new();
         let mut connect_error: Option<io::Error> = None;
         loop {
-            self.start_lookup(target, &host, LOOKUP_PAUSE);
+            self.start_lookup(target, &host, CONNECTING_LOOKUP_PAUSE);
             let addresses = host.lock().addresses();
             let is_due = |addr: &SocketAddr| tried_at.get(addr).is_none_or(|at| at.elapsed() >= REDIAL_INTERVAL);
             let next = addresses.into_iter().find(is_due);
@@ -197,9 +199,9 @@ impl Resolver {
         }
     }
 
-    /// The names whose lookups are slow at the time `now`, in alphabetical order.
+    /// Returns the lookups that are slow at the time `now`, sorted by target.
     pub(crate) fn slow_lookups(&self, now: Instant) -> Vec<SlowLookup> {
-        self.hosts.lock().iter().filter_map(|(name, host)| host.lock().slow_lookup(name, now)).collect()
+        self.hosts.lock().iter().filter_map(|(target, host)| host.lock().slow_lookup(target, now)).collect()
     }
 
     fn host(&self, target: &str) -> Arc<Mutex<Host>> {

@@ -64,38 +64,50 @@ impl Restores {
         let (progress, latest) = watch::channel(RestoreProgress::default());
         let context = Arc::clone(&self.write.dispatcher.context);
         let restore = Restore { context, write: Arc::clone(&self.write), runtime: Handle::current(), progress };
-        let turn = Arc::clone(&self.turn);
-        let task = tokio::spawn(async move {
-            let _turn = turn.lock().await;
-            let result = tokio::task::spawn_blocking(move || restore.run(upload)).await.map_err(internal)?;
-            let audit_line = if let Ok(detail) = &result { audit_line.with_detail(detail) } else { audit_line };
-            audit_line.finish_call(result)
+        let task = tokio::spawn(run_in_turn(Arc::clone(&self.turn), restore, upload, audit_line));
+        let watcher = ProgressWatcher { task: Some(task), latest };
+        let messages = futures::stream::unfold(watcher, |mut watcher| async move {
+            let message = watcher.next_message().await?;
+            Some((message, watcher))
         });
-        progress_stream(task, latest)
+        messages.boxed()
     }
 }
 
-/// Yields the latest progress periodically while `task` runs, and then the final progress or the task's error.
-fn progress_stream(
-    task: JoinHandle<Result<String, Status>>,
+/// Waits for earlier restores, runs `restore`, and writes its result to the audit log.
+async fn run_in_turn(
+    turn: Arc<Mutex<()>>,
+    restore: Restore,
+    upload: Streaming<RestoreRequest>,
+    audit_line: AuditLine,
+) -> Result<(), Status> {
+    let _turn = turn.lock().await;
+    let result = tokio::task::spawn_blocking(move || restore.run(upload)).await.map_err(internal)?;
+    let audit_line = if let Ok(detail) = &result { audit_line.with_detail(detail) } else { audit_line };
+    audit_line.finish_call(result).map(drop)
+}
+
+/// Reports the progress of a restore to its caller.
+struct ProgressWatcher {
+    /// `None` once the result of the task has been reported.
+    task: Option<JoinHandle<Result<(), Status>>>,
     latest: watch::Receiver<RestoreProgress>,
-) -> BoxStream<'static, Result<RestoreProgress, Status>> {
-    let messages = futures::stream::unfold(Some(task), move |unfinished| {
-        let latest = latest.clone();
-        async move {
-            let mut task = unfinished?;
-            let Ok(joined) = tokio::time::timeout(PROGRESS_INTERVAL, &mut task).await else {
-                return Some((Ok(*latest.borrow()), Some(task)));
-            };
-            let last_message = match joined {
-                Ok(Ok(_audit_detail)) => Ok(*latest.borrow()),
-                Ok(Err(status)) => Err(status),
-                Err(join_error) => Err(internal(join_error)),
-            };
-            Some((last_message, None))
+}
+
+impl ProgressWatcher {
+    /// Waits for [`PROGRESS_INTERVAL`] or the end of the task, and returns the latest progress or the task's error.
+    async fn next_message(&mut self) -> Option<Result<RestoreProgress, Status>> {
+        let task = self.task.as_mut()?;
+        let Ok(joined) = tokio::time::timeout(PROGRESS_INTERVAL, task).await else {
+            return Some(Ok(*self.latest.borrow()));
+        };
+        self.task = None;
+        match joined {
+            Ok(Ok(())) => Some(Ok(*self.latest.borrow())),
+            Ok(Err(status)) => Some(Err(status)),
+            Err(join_error) => Some(Err(internal(join_error))),
         }
-    });
-    messages.boxed()
+    }
 }
 
 /// Returns a finding while the last restore is unfinished.
@@ -142,7 +154,7 @@ struct Received {
 
 /// The settings and sizes in a backup, which are collected while it is verified.
 #[derive(Default)]
-struct Summary {
+struct BackupSummary {
     expiry: Expiry,
     templates: BTreeMap<TemplateId, String>,
     overrides: EngineOverrides,
@@ -152,7 +164,7 @@ struct Summary {
     hash_bytes: u64,
 }
 
-impl Summary {
+impl BackupSummary {
     fn push(&mut self, record: SnapshotRecord) {
         self.expiry.push(&record);
         match record {
@@ -172,7 +184,7 @@ impl Summary {
         }
     }
 
-    /// Estimates the least memory that `entries` of the backup's entries need.
+    /// Estimates the minimum size of an index that holds the given number of the backup's entries.
     fn min_index_bytes(&self, header: &BackupHeader, entries: u64) -> u64 {
         let all_entries = (header.entries + header.dead_entries).max(1);
         let prefixes = (header.prefixes as f64 * entries as f64 / all_entries as f64) as u64;
@@ -186,18 +198,18 @@ impl Restore {
     fn run(&self, upload: Streaming<RestoreRequest>) -> Result<String, Status> {
         let Received { file, is_confirmed } = self.receive(upload)?;
         // The sweep proves that the cluster accepts writes, and brings this node's state and clock up to date.
-        self.propose(Command::Sweep).map_err(unchanged)?;
+        self.propose(Command::Sweep).map_err(note_unchanged)?;
         let me = self.context.identity.get().ok_or_else(|| Status::unavailable(self.context.no_raft_reason()))?;
         let cluster_id = me.cluster_id;
-        let (header, summary) = self.verify(&file).map_err(invalid_file)?;
-        self.check_cluster(&header, &summary)
-            .map_err(|error| unchanged(Status::failed_precondition(error.to_string())))?;
-        let plan = self.plan(cluster_id, &header, &summary);
+        let (header, backup) = self.verify(&file).map_err(invalid_file)?;
+        self.check_cluster(&header, &backup)
+            .map_err(|error| note_unchanged(Status::failed_precondition(error.to_string())))?;
+        let plan = self.plan(cluster_id, &header, &backup);
         self.progress.send_modify(|progress| progress.plan = Some(plan));
         if !is_confirmed {
             return Ok("dry run".into());
         }
-        self.propose_all(cluster_id, &file, &header, &summary).map_err(|status| {
+        self.propose_all(cluster_id, &file, &header, &backup).map_err(|status| {
             Status::aborted(format!(
                 "the restore was interrupted: {}; run it again, unless another restore replaces it",
                 status.message()
@@ -231,7 +243,7 @@ impl Restore {
         while let Some(part) = self.next_part(&mut upload)? {
             if disk_free_bytes(dir)? < self.context.disk_space.reserve_bytes().saturating_add(SPARE_BYTES) {
                 let why = format!("the backup is too large for the free space in {}", dir.display());
-                return Err(unchanged(Status::failed_precondition(why)));
+                return Err(note_unchanged(Status::failed_precondition(why)));
             }
             file.write_all(&part.data)?;
             if !is_header_checked && file.stream_position()? > HEADER_CHECK_BYTES {
@@ -248,37 +260,37 @@ impl Restore {
     fn next_part(&self, upload: &mut Streaming<RestoreRequest>) -> Result<Option<RestoreRequest>, Status> {
         match self.wait(tokio::time::timeout(MAX_STALL, upload.message()))? {
             Ok(part) => part,
-            Err(_) => Err(unchanged(Status::aborted(format!("no data has arrived for {MAX_STALL:?}")))),
+            Err(_) => Err(note_unchanged(Status::aborted(format!("no data has arrived for {MAX_STALL:?}")))),
         }
     }
 
-    fn verify(&self, file: &File) -> Result<(BackupHeader, Summary), RestoreError> {
+    fn verify(&self, file: &File) -> Result<(BackupHeader, BackupSummary), RestoreError> {
         let published = &self.context.state.published;
         // Policies that come from another source, such as Kubernetes, are not restored.
         let keeps_policies = self.context.config.policy_source.check_push().is_err();
         let kept_policies = keeps_policies.then(|| self.view().policies());
         let expiry = Expiry::in_cluster(published.now_us(), published.summary().meta.default_ttl_us, kept_policies);
-        let mut summary = Summary { expiry, ..Summary::default() };
-        let contents = verify_records(read_from_start(file)?, Path::new(SHOWN_NAME), |record| summary.push(record))?;
-        Ok((contents.header, summary))
+        let mut backup = BackupSummary { expiry, ..BackupSummary::default() };
+        let contents = verify_records(read_from_start(file)?, Path::new(SHOWN_NAME), |record| backup.push(record))?;
+        Ok((contents.header, backup))
     }
 
     /// Checks that all nodes can apply a restore, and have room for the entries.
-    fn check_cluster(&self, header: &BackupHeader, summary: &Summary) -> Result<(), PreconditionError> {
+    fn check_cluster(&self, header: &BackupHeader, backup: &BackupSummary) -> Result<(), PreconditionError> {
         let meta = self.context.state.published.summary().meta;
         if meta.feature_level < FEATURE_LEVEL {
             return Err(PreconditionError::FeatureLevel);
         }
-        let entries = header.entries.saturating_sub(summary.expiry.age().expired_entries);
+        let entries = header.entries.saturating_sub(backup.expiry.age().expired_entries);
         let max_entries = self.context.config.meta.max_entries;
         // In the flags and the log, a limit of 0 means no limit.
         if max_entries > 0 && entries > max_entries {
             return Err(PreconditionError::TooManyEntries { entries, max_entries });
         }
         let max_bytes = meta.max_bytes;
-        let min_bytes = summary.min_index_bytes(header, entries);
+        let min_bytes = backup.min_index_bytes(header, entries);
         // The estimate doesn't apply if the same entries have already fitted under an equal or lower limit.
-        let has_fitted_before = summary.max_bytes > 0 && summary.max_bytes <= max_bytes;
+        let has_fitted_before = backup.max_bytes > 0 && backup.max_bytes <= max_bytes;
         if max_bytes > 0 && min_bytes > max_bytes && !has_fitted_before {
             return Err(PreconditionError::TooLittleMemory { min_bytes, max_bytes });
         }
@@ -286,26 +298,20 @@ impl Restore {
     }
 
     /// Describes what the restore would replace. Engines that have registered with this cluster keep their entries.
-    fn plan(&self, cluster_id: u128, header: &BackupHeader, summary: &Summary) -> RestorePlan {
+    fn plan(&self, cluster_id: u128, header: &BackupHeader, backup: &BackupSummary) -> RestorePlan {
         let view = self.view();
-        let mut kept = Vec::from_iter(view.engines().into_iter().map(|listed| listed.engine.registration));
-        kept.retain(|registration| registration.cluster_id == cluster_id);
-        let kept_entries = kept.iter().map(|registration| view.entries_of(&registration.id)).sum();
-        let counts = |entries, set: &PolicySet, templates: usize| Counts {
-            entries,
-            policies: set.policies.len() as u64,
-            quotas: set.quotas.len() as u64,
-            templates: templates as u64,
-        };
+        let mut kept_engines = Vec::from_iter(view.engines().into_iter().map(|listed| listed.engine.registration));
+        kept_engines.retain(|registration| registration.cluster_id == cluster_id);
+        let kept_entries = kept_engines.iter().map(|registration| view.entries_of(&registration.id)).sum();
         let replaced_entries = view.status().totals.entries.saturating_sub(kept_entries);
-        let backup_age = summary.expiry.age();
+        let backup_age = backup.expiry.age();
         RestorePlan {
             current: Some(counts(replaced_entries, &view.policies(), view.templates().len())),
-            backup: Some(counts(header.entries, &summary.expiry.backup_policies, summary.templates.len())),
+            backup: Some(counts(header.entries, &backup.expiry.backup_policies, backup.templates.len())),
             age_us: backup_age.age_us,
             expired_entries: backup_age.expired_entries,
-            kept_engines: kept.len() as u64,
-            keeps_policies: summary.expiry.kept_policies.is_some(),
+            kept_engines: kept_engines.len() as u64,
+            keeps_policies: backup.expiry.kept_policies.is_some(),
         }
     }
 
@@ -315,23 +321,23 @@ impl Restore {
         cluster_id: u128,
         file: &File,
         header: &BackupHeader,
-        summary: &Summary,
+        backup: &BackupSummary,
     ) -> Result<(), Status> {
         let id = rand::random();
         let previous = self.view().status().restore.map(|last| last.id);
         self.propose_step(RestoreStep { id, number: 0, action: RestoreAction::Begin { previous, cluster_id } })?;
-        self.propose_settings(summary)?;
-        let has_current_entries = summary.expiry.age().expired_entries < header.entries;
+        self.propose_settings(backup)?;
+        let has_unexpired_entries = backup.expiry.age().expired_entries < header.entries;
         let mut number = 1;
         let mut reader = read_from_start(file).map_err(internal)?;
         while let Some(bytes) = reader.next_record().map_err(internal)? {
             let action = match decode_record(bytes).map_err(internal)? {
                 SnapshotRecord::Engines(mut rows) => {
-                    rows.retain(|(engine, _)| !summary.expiry.is_too_old_for(&engine.registration.id.tenant));
+                    rows.retain(|(engine, _)| !backup.expiry.is_too_old_for(&engine.registration.id.tenant));
                     RestoreAction::Engines(rows)
                 }
                 SnapshotRecord::Stats(rows) => RestoreAction::Stats(rows),
-                SnapshotRecord::Entries(page) if has_current_entries => {
+                SnapshotRecord::Entries(page) if has_unexpired_entries => {
                     self.progress.send_modify(|progress| progress.processed_entries += page.hashes.len() as u64);
                     RestoreAction::Entries(page)
                 }
@@ -366,23 +372,32 @@ impl Restore {
     }
 
     /// Replaces the policies, the templates and the engine overrides.
-    fn propose_settings(&self, summary: &Summary) -> Result<(), Status> {
-        if summary.expiry.kept_policies.is_none() {
-            self.propose(Command::SetPolicy(summary.expiry.backup_policies.clone()))?;
+    fn propose_settings(&self, backup: &BackupSummary) -> Result<(), Status> {
+        if backup.expiry.kept_policies.is_none() {
+            self.propose(Command::SetPolicy(backup.expiry.backup_policies.clone()))?;
         }
         let templates = self.view().templates();
-        for template in templates.iter().filter(|template| !summary.templates.contains_key(&template.id)) {
+        for template in templates.iter().filter(|template| !backup.templates.contains_key(&template.id)) {
             self.propose(Command::ChangeTemplate(TemplateChange { id: template.id.clone(), text: None }))?;
         }
-        for (id, text) in &summary.templates {
+        for (id, text) in &backup.templates {
             self.propose(Command::ChangeTemplate(TemplateChange { id: id.clone(), text: Some(text.clone()) }))?;
         }
         let current = self.view().engine_overrides();
-        if current.rows != summary.overrides.rows {
-            let rows = summary.overrides.rows.clone();
+        if current.rows != backup.overrides.rows {
+            let rows = backup.overrides.rows.clone();
             self.propose(Command::SetEngineOverrides(EngineOverrides { revision: current.revision + 1, rows }))?;
         }
         Ok(())
+    }
+}
+
+fn counts(entries: u64, set: &PolicySet, templates: usize) -> Counts {
+    Counts {
+        entries,
+        policies: set.policies.len() as u64,
+        quotas: set.quotas.len() as u64,
+        templates: templates as u64,
     }
 }
 
@@ -396,10 +411,10 @@ fn read_from_start(mut file: &File) -> Result<BackupReader<BufReader<&File>>, Re
 }
 
 fn invalid_file(error: RestoreError) -> Status {
-    unchanged(Status::invalid_argument(error.to_string()))
+    note_unchanged(Status::invalid_argument(error.to_string()))
 }
 
 /// Adds to an error that the cluster is unchanged.
-fn unchanged(status: Status) -> Status {
+fn note_unchanged(status: Status) -> Status {
     Status::new(status.code(), format!("{}; nothing was changed", status.message()))
 }

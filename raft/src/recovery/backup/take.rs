@@ -1,5 +1,8 @@
 //! Takes a backup of a running node: writes the index into an unlinked temporary file, the *spool*, and then sends that
 //! file at the pace of the receiver. A slow receiver therefore needs no memory, and doesn't delay snapshots.
+//!
+//! The index is read, or *walked*, in slices through a snapshot of the apply thread, while writes continue. There is
+//! only one such snapshot at a time, and a snapshot for Raft preempts that of a backup.
 
 use crate::consensus::state_machine::{RESTART_PAUSE, SLICE_ENTRIES};
 use crate::context::Context;
@@ -15,27 +18,27 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::SendTimeoutError;
+use tokio::sync::{OwnedMutexGuard, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// Size of one message.
+/// Maximum size of a *part*, the piece of the file that one message carries.
 const PART_BYTES: usize = 256 << 10;
-/// Messages queued for the receiver.
-const PARTS_AHEAD: usize = 4;
-/// Attempts to write the index.
+/// Maximum number of parts that are queued for the receiver.
+const MAX_QUEUED_PARTS: usize = 4;
+/// Maximum number of attempts to write the spool.
 const MAX_ATTEMPTS: u32 = 8;
 /// An attempt fails if it has to keep the old values (pre-images) of too many changed entries. That limit is then
 /// doubled, up to this many times.
 const MAX_DOUBLINGS: u32 = 3;
-/// Longest wait of a backup for a snapshot to be finished.
+/// Maximum time that a backup waits for a Raft snapshot to finish.
 const MAX_IDLE_WAIT: Duration = Duration::from_secs(600);
-/// Interval at which a backup checks whether that snapshot is finished.
-const IDLE_POLL: Duration = Duration::from_millis(50);
-/// Longest time in which the caller may accept or send no data.
+/// Interval at which a backup checks whether the Raft snapshot has finished.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The download or upload of a backup fails if it makes no progress for this long.
 pub(super) const MAX_STALL: Duration = Duration::from_secs(60);
-/// Space that stays free besides the file and the reserve of the node.
+/// Disk space that a spool must leave free, in addition to the node's reserve.
 pub(super) const SPARE_BYTES: u64 = 64 << 20;
 /// Upper estimate of the size of an entry in the file.
 const ENTRY_BYTES: u64 = 40;
@@ -65,19 +68,22 @@ impl Backups {
                 "another backup of this node is in progress; retry when it has finished",
             ));
         };
-        let (parts, receive) = mpsc::channel(PARTS_AHEAD);
-        let context = self.context.clone();
-        tokio::spawn(async move {
-            let taken = context.stopping.run_until_cancelled(spool_and_send(&context, &parts)).await;
-            if let Err(status) = taken.unwrap_or_else(|| Err(Status::unavailable("this node is stopping"))) {
-                tracing::warn!(code = ?status.code(), why = status.message(), "backup failed");
-                // Fails if the receiver is gone.
-                _ = parts.send(Err(status)).await;
-            }
-            drop(one_at_a_time);
-        });
-        Ok(ReceiverStream::new(receive))
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_PARTS);
+        tokio::spawn(run_backup(self.context.clone(), sender, one_at_a_time));
+        Ok(ReceiverStream::new(receiver))
     }
+}
+
+/// Sends a backup, or the reason why it failed, and then lets the next backup start.
+async fn run_backup(context: Arc<Context>, sender: PartSender, one_at_a_time: OwnedMutexGuard<()>) {
+    let finished = context.stopping.run_until_cancelled(spool_and_send(&context, &sender)).await;
+    let result = finished.unwrap_or_else(|| Err(Status::unavailable("this node is stopping")));
+    if let Err(status) = result {
+        tracing::warn!(code = ?status.code(), why = status.message(), "backup failed");
+        // Fails if the receiver is gone.
+        _ = sender.send(Err(status)).await;
+    }
+    drop(one_at_a_time);
 }
 
 /// The node of which a backup is taken.
@@ -109,7 +115,8 @@ fn backup_header(source: &Source<'_>, point: &SnapshotPoint) -> Result<BackupHea
     })
 }
 
-async fn spool_and_send(context: &Context, parts: &PartSender) -> Result<(), Status> {
+/// Writes the spool, with up to [`MAX_ATTEMPTS`] attempts, and sends it.
+async fn spool_and_send(context: &Context, sender: &PartSender) -> Result<(), Status> {
     let cluster_id = context.raft().map(|(me, _)| me.cluster_id).ok_or_else(|| {
         Status::failed_precondition(format!(
             "this node belongs to no cluster yet: {}",
@@ -122,16 +129,16 @@ async fn spool_and_send(context: &Context, parts: &PartSender) -> Result<(), Sta
     let mut preimage_limit = context.config.limits.snapshot_preimage_entries;
     let max_preimage_limit = preimage_limit.saturating_mul(1 << MAX_DOUBLINGS);
     for _ in 0..MAX_ATTEMPTS {
-        let point = begin_when_idle(&context.state, preimage_limit, parts).await?;
-        match spool(&source, &point, parts).await? {
+        let point = begin_when_idle(&context.state, preimage_limit, sender).await?;
+        match spool(&source, &point, sender).await? {
             SpoolResult::Complete(file) => {
                 tracing::info!(
                     index = point.at.map(|pos| pos.index),
                     entries = point.totals.entries,
                     "a backup is sent"
                 );
-                let parts = parts.clone();
-                let sent = tokio::task::spawn_blocking(move || send_file(file, &parts)).await;
+                let sender = sender.clone();
+                let sent = tokio::task::spawn_blocking(move || send_file(file, &sender)).await;
                 return sent.map_err(internal)?.map_err(|error| error.to_status(&path));
             }
             SpoolResult::TooManyChanges => preimage_limit = preimage_limit.saturating_mul(2).min(max_preimage_limit),
@@ -149,7 +156,7 @@ async fn spool_and_send(context: &Context, parts: &PartSender) -> Result<(), Sta
 pub(super) async fn spool(
     source: &Source<'_>,
     point: &SnapshotPoint,
-    parts: &PartSender,
+    sender: &PartSender,
 ) -> Result<SpoolResult, Status> {
     let header = match backup_header(source, point) {
         Ok(header) => header,
@@ -161,8 +168,8 @@ pub(super) async fn spool(
     let state = source.state.clone();
     let task_point = point.clone();
     let path = source.spool_path.to_owned();
-    let parts = parts.clone();
-    let written = tokio::task::spawn_blocking(move || write_spool(&state, &task_point, &header, &path, &parts)).await;
+    let sender = sender.clone();
+    let written = tokio::task::spawn_blocking(move || write_spool(&state, &task_point, &header, &path, &sender)).await;
     source.state.end_snapshot(point).await;
     written.map_err(internal)?.map_err(|error| error.to_status(source.spool_path))
 }
@@ -171,11 +178,11 @@ pub(super) async fn spool(
 async fn begin_when_idle(
     state: &ApplyHandle,
     preimage_limit: usize,
-    parts: &PartSender,
+    sender: &PartSender,
 ) -> Result<SnapshotPoint, Status> {
     let began = tokio::time::Instant::now();
     while began.elapsed() < MAX_IDLE_WAIT {
-        if parts.is_closed() {
+        if sender.is_closed() {
             return Err(Status::cancelled(SpoolError::ReceiverGone.to_string()));
         }
         let point =
@@ -183,15 +190,16 @@ async fn begin_when_idle(
         if let Some(point) = point {
             return Ok(point);
         }
-        tokio::time::sleep(IDLE_POLL).await;
+        tokio::time::sleep(IDLE_POLL_INTERVAL).await;
     }
     Err(Status::unavailable(format!("a snapshot was being written for {MAX_IDLE_WAIT:?}; try again")))
 }
 
 fn check_disk_space(context: &Context) -> Result<(), Status> {
     let dir = &context.config.data_dir;
-    let kept = context.disk_space.reserve_bytes().saturating_add(SPARE_BYTES);
-    let needed = context.state.published.summary().totals.entries.saturating_mul(ENTRY_BYTES).saturating_add(kept);
+    let headroom_bytes = context.disk_space.reserve_bytes().saturating_add(SPARE_BYTES);
+    let spool_bytes = context.state.published.summary().totals.entries.saturating_mul(ENTRY_BYTES);
+    let needed = spool_bytes.saturating_add(headroom_bytes);
     match disk_free_bytes(dir) {
         Ok(free) if free < needed => Err(Status::resource_exhausted(format!(
             "{} has {free} bytes free, but the backup needs {needed} of temporary space: take the backup from \
@@ -237,12 +245,12 @@ impl From<BackupError> for SpoolError {
     }
 }
 
-/// Result of writing the index.
+/// Result of one attempt to write the spool.
 pub(super) enum SpoolResult {
     Complete(File),
     /// Too many entries changed meanwhile.
     TooManyChanges,
-    /// A snapshot was started, which has priority.
+    /// A Raft snapshot was started, which has priority.
     Preempted,
 }
 
@@ -252,13 +260,13 @@ pub(super) fn write_spool(
     point: &SnapshotPoint,
     header: &BackupHeader,
     path: &Path,
-    parts: &PartSender,
+    sender: &PartSender,
 ) -> Result<SpoolResult, SpoolError> {
     let spool = BufWriter::with_capacity(PART_BYTES, unlinked_file(path)?);
     let mut writer = BackupWriter::begin(spool, path, header)?;
-    let mut walked = 0u64;
+    let mut walked_entries = 0u64;
     loop {
-        if parts.is_closed() {
+        if sender.is_closed() {
             return Err(SpoolError::ReceiverGone);
         }
         let slice = match state.next_slice(point, SLICE_ENTRIES) {
@@ -270,9 +278,9 @@ pub(super) fn write_spool(
         for record in &slice.records {
             writer.put(&encode_record(record)?)?;
         }
-        walked += SLICE_ENTRIES as u64;
+        walked_entries += SLICE_ENTRIES as u64;
         // A part without data reports the progress, rounded up to whole slices. It is dropped if the channel is full.
-        _ = parts.try_send(Ok(wire::BackupPart { data: Vec::new(), walked_entries: walked }));
+        _ = sender.try_send(Ok(wire::BackupPart { data: Vec::new(), walked_entries }));
         if slice.done {
             break;
         }
@@ -290,7 +298,7 @@ pub(super) fn unlinked_file(path: &Path) -> io::Result<File> {
 }
 
 /// Sends a spool in parts. Blocking.
-fn send_file(mut file: File, parts: &PartSender) -> Result<(), SpoolError> {
+fn send_file(mut file: File, sender: &PartSender) -> Result<(), SpoolError> {
     file.rewind()?;
     let runtime = tokio::runtime::Handle::current();
     loop {
@@ -299,7 +307,7 @@ fn send_file(mut file: File, parts: &PartSender) -> Result<(), SpoolError> {
             return Ok(());
         }
         let part = wire::BackupPart { data, walked_entries: 0 };
-        match runtime.block_on(parts.send_timeout(Ok(part), MAX_STALL)) {
+        match runtime.block_on(sender.send_timeout(Ok(part), MAX_STALL)) {
             Ok(()) => {}
             Err(SendTimeoutError::Timeout(_)) => return Err(SpoolError::ReceiverStalled),
             Err(SendTimeoutError::Closed(_)) => return Err(SpoolError::ReceiverGone),

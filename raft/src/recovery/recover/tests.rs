@@ -41,7 +41,7 @@ async fn one_of_three() -> (TempDir, u128) {
     drop(node);
     let disk = opened(dir.path());
     let digest = disk.state.index.digest();
-    let last = disk.last().unwrap();
+    let last = disk.last_pos().unwrap();
     let names = ["n0", "n1", "n2"].into_iter().zip([disk.identity.node_id, 5, 6]);
     let nodes: BTreeMap<u64, MemberNode> =
         names.map(|(name, id)| (id, MemberNode { name: name.into(), addr: String::new() })).collect();

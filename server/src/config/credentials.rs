@@ -35,7 +35,7 @@ pub struct Credentials {
     pub tenants: Arc<TenantTokens>,
     /// The API keys of the extension.
     api_keys: Vec<ApiKey>,
-    watched: WatchedFiles,
+    startup_files: StartupFiles,
     reload_interval: Duration,
 }
 
@@ -59,10 +59,12 @@ impl ApiKey {
 
 /// The certificates and token files that were opened at the start. A reload can change their paths, but not add any.
 #[derive(Default)]
-struct WatchedFiles(Vec<Arc<dyn Reload>>);
+struct StartupFiles {
+    values: Vec<Arc<dyn Reload>>,
+}
 
-impl WatchedFiles {
-    /// Opens and watches the file of a flag. Returns `None` if the flag is unset.
+impl StartupFiles {
+    /// Opens the file of a flag, and keeps its value for reloads. Returns `None` if the flag is unset.
     fn open<T: Send + Sync + 'static, E: Into<BoxError> + 'static>(
         &mut self,
         config: &Config,
@@ -77,7 +79,7 @@ impl WatchedFiles {
             [content] => Ok(parse(&content.bytes).map_err(|error| content.error(error))?),
             _ => Err(anyhow!("--{flag}: expected one file")),
         })?;
-        self.0.push(value.clone());
+        self.values.push(value.clone());
         Ok(Some(value))
     }
 }
@@ -89,7 +91,7 @@ impl Credentials {
     /// The first file that can't be read or is invalid. The message names its flag.
     pub fn open(config: &Config) -> Result<Self, LoadError> {
         let settings = &config.settings;
-        let mut watched = WatchedFiles::default();
+        let mut startup_files = StartupFiles::default();
         // Validation has ensured that a port has either all of its required files or none.
         let grpc = match (settings.tls_cert_file.clone(), settings.tls_key_file.clone()) {
             (Some(cert), Some(key)) => Some(PortCertificates::grpc(cert, key, settings.tls_client_ca_file.clone())?),
@@ -105,12 +107,12 @@ impl Credentials {
             _ => None,
         };
         for port in grpc.iter().chain(&internal).chain(&node) {
-            watched.0.push(port.configs.clone());
+            startup_files.values.push(port.configs.clone());
         }
-        let policy = watched.open(config, "policy-token-file", TokenSet::parse)?;
-        let controller = watched.open(config, "controller-token-file", TokenSet::parse)?;
-        let reviewer = open_token_reviewer(config, &mut watched)?;
-        let tenants = watched.open(config, "tenant-token-file", TenantTable::parse)?;
+        let policy = startup_files.open(config, "policy-token-file", TokenSet::parse)?;
+        let controller = startup_files.open(config, "controller-token-file", TokenSet::parse)?;
+        let reviewer = open_token_reviewer(config, &mut startup_files)?;
+        let tenants = startup_files.open(config, "tenant-token-file", TenantTable::parse)?;
         let mut api_keys = Vec::new();
         for flag in config.extension.iter().flat_map(|extension| extension.key_flags) {
             api_keys.push(ApiKey::open(config, flag)?);
@@ -122,7 +124,7 @@ impl Credentials {
             http_tokens: Arc::new(HttpTokens { policy, controller, reviewer }),
             tenants: TenantTokens::new(tenants),
             api_keys,
-            watched,
+            startup_files,
             reload_interval: settings.reload_interval,
         })
     }
@@ -134,11 +136,11 @@ impl Credentials {
 
     fn reloadables(&self) -> impl Iterator<Item = Arc<dyn Reload>> {
         let api_keys = self.api_keys.iter().map(|key| key.header.clone() as Arc<dyn Reload>);
-        self.watched.0.iter().cloned().chain(api_keys)
+        self.startup_files.values.iter().cloned().chain(api_keys)
     }
 
-    /// Reloads the files that have changed. Blocking.
-    pub(crate) fn reload(&self) {
+    /// Reloads the files whose contents have changed. Blocking.
+    pub(crate) fn reload_contents(&self) {
         for value in self.reloadables() {
             value.reload();
         }
@@ -148,20 +150,20 @@ impl Credentials {
     ///
     /// # Errors
     /// The first file that can't be read or is invalid. The message names its flag.
-    pub(crate) fn prepare(&self, config: &Config) -> Result<Vec<Commit>, LoadError> {
+    pub(crate) fn prepare_reload(&self, config: &Config) -> Result<Vec<Commit>, LoadError> {
         let mut commits = Vec::new();
-        for value in &self.watched.0 {
+        for value in &self.startup_files.values {
             let files = configured_files(config, value.files().iter().map(|file| file.flag));
-            commits.extend(prepare_if_moved(value.clone(), files)?);
+            commits.extend(prepare_if_paths_differ(value.clone(), files)?);
         }
         for key in &self.api_keys {
             let files = configured_files(config, [key.flag]);
-            commits.extend(prepare_if_moved(key.header.clone(), files)?);
+            commits.extend(prepare_if_paths_differ(key.header.clone(), files)?);
         }
         Ok(commits)
     }
 
-    /// Findings about the certificates that expire or are refused, and the files that are invalid.
+    /// Findings about expiring certificates, failing TLS handshakes and invalid files.
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
         findings.extend(self.grpc.as_ref().and_then(|port| expiry_finding(port, Severity::Failing)));
@@ -181,8 +183,8 @@ impl Credentials {
         tokio::spawn(reload_periodically(self.reloadables().collect(), self.reload_interval, stopping));
     }
 
-    /// Returns the numbers of reloads of each watched value.
-    pub fn reloads(&self) -> Vec<ReloadCounts> {
+    /// Returns the numbers of reloads of each value that has a file.
+    pub fn reload_counts(&self) -> Vec<ReloadCounts> {
         self.reloadables().filter(|value| !value.files().is_empty()).map(|value| value.counts()).collect()
     }
 
@@ -208,10 +210,10 @@ impl Credentials {
                 "--grpc-addr has no authentication: anyone who can connect can read and change all entries"
             );
         }
-        if is_exposed(internal) && self.http_tokens.allows_everyone() {
+        if is_exposed(internal) && !self.http_tokens.is_configured() {
             tracing::warn!(addr = %internal, "--internal-addr needs no token: anyone who can connect can set policies");
         }
-        if is_exposed(internal) && self.internal.is_none() && !self.http_tokens.allows_everyone() {
+        if is_exposed(internal) && self.internal.is_none() && self.http_tokens.is_configured() {
             tracing::warn!(
                 addr = %internal,
                 "--internal-addr has no TLS: the controller's tokens are sent unencrypted"
@@ -225,14 +227,15 @@ impl Credentials {
 
 /// Returns a finding if the certificate of a port has expired, or its renewal is overdue.
 fn expiry_finding(port: &PortCertificates, severity_if_expired: Severity) -> Option<Finding> {
-    let seconds = port.seconds_left_if_overdue()?;
-    let flag = port.configs.counts().flag;
+    let seconds_left = port.seconds_left_if_renewal_overdue()?;
+    // The certificate is the first of a port's files.
+    let flag = port.configs.files().first()?.flag;
     let fix = "replace the file";
-    if seconds <= 0 {
+    if seconds_left <= 0 {
         let problem = format!("the certificate in --{flag} has expired");
         return Some(Finding::new(severity_if_expired, codes::CERTIFICATE_EXPIRED, problem, fix));
     }
-    let remaining_us = seconds.unsigned_abs() * 1_000_000;
+    let remaining_us = seconds_left.unsigned_abs() * 1_000_000;
     let problem = format!("the certificate in --{flag} expires in {}", duration(remaining_us));
     Some(Finding::new(Severity::Degraded, codes::CERTIFICATE_EXPIRING, problem, fix))
 }
@@ -248,28 +251,32 @@ fn handshake_finding(grpc: &PortCertificates) -> Option<Finding> {
 
 /// Returns the files that `config` names for these flags. Flags that are unset are skipped.
 fn configured_files(config: &Config, flags: impl IntoIterator<Item = &'static str>) -> Vec<FlagFile> {
-    let file_of = |flag: &'static str| {
-        let path = config.raw.text(&flag.replace('-', "_"));
-        (!path.is_empty()).then(|| FlagFile { flag, path: path.into() })
-    };
-    flags.into_iter().filter_map(file_of).collect()
+    flags.into_iter().filter_map(|flag| configured_file(config, flag)).collect()
 }
 
-fn prepare_if_moved(value: Arc<dyn Reload>, files: Vec<FlagFile>) -> Result<Option<Commit>, LoadError> {
+/// Looks up a file by the name of its flag, because this crate has no typed settings for the extension's flags.
+fn configured_file(config: &Config, flag: &'static str) -> Option<FlagFile> {
+    let setting_key = flag.replace('-', "_");
+    let path = config.raw.text(&setting_key);
+    // Flags and TOML have no null, so an empty text unsets a setting.
+    (!path.is_empty()).then(|| FlagFile { flag, path: path.into() })
+}
+
+fn prepare_if_paths_differ(value: Arc<dyn Reload>, files: Vec<FlagFile>) -> Result<Option<Commit>, LoadError> {
     if *value.files() == files { Ok(None) } else { value.prepare(files).map(Some) }
 }
 
-fn open_token_reviewer(config: &Config, watched: &mut WatchedFiles) -> Result<Option<TokenReviewer>, LoadError> {
+fn open_token_reviewer(config: &Config, startup_files: &mut StartupFiles) -> Result<Option<TokenReviewer>, LoadError> {
     let settings = &config.settings;
     let Some(url) = settings.token_review_url.clone() else { return Ok(None) };
     let ca = if url.is_https() {
-        watched.open(config, "token-review-ca-file", certificates::client_config_from_ca)?
+        startup_files.open(config, "token-review-ca-file", certificates::client_config_from_ca)?
     } else {
         None
     };
     let review_config = TokenReviewConfig {
         ca,
-        own_token: watched.open(config, "token-review-token-file", parse_own_token)?,
+        own_token: startup_files.open(config, "token-review-token-file", parse_own_token)?,
         users: settings.token_review_users.clone(),
         timeout: config.limits.token_review_timeout,
         url,

@@ -55,7 +55,7 @@ pub struct Config {
     pub extension: Option<Requirements>,
     /// The table of the extension that the binary has, whether or not the extension runs.
     extension_settings: Option<&'static ExtensionSettings>,
-    /// The settings file as it was at the start, if it can be read again.
+    /// The settings file as it was at the start; `None` if there is none, or it can't be read again.
     pub(crate) file: Option<SettingsFile>,
     raw: RawSettings,
 }
@@ -117,8 +117,8 @@ fn suggestion(similar_key: Option<&str>) -> String {
     }
 }
 
-/// True if a flag, a variable or the file has one of an extension's settings, even with its default value.
-fn is_any_given(extension: &ExtensionSettings, raw: &RawSettings) -> bool {
+/// An extension is enabled if a flag, a variable or the file gives any of its settings, even with the default value.
+fn is_enabled(extension: &ExtensionSettings, raw: &RawSettings) -> bool {
     extension.specs.iter().any(|spec| !raw.is_default(spec.key))
 }
 
@@ -131,7 +131,7 @@ impl Config {
         let file = args.config.as_deref().map(|path| SettingsFile::read(path, &args.overrides)).transpose()?;
         let text = file.as_ref().map(SettingsFile::first_text);
         let raw = sources::merge(&all_specs(args.extension), &args.overrides, text)?;
-        let running_extension = args.extension.filter(|extension| is_any_given(extension, &raw));
+        let running_extension = args.extension.filter(|extension| is_enabled(extension, &raw));
         let valid = validate::validate(&raw, running_extension, host_name).map_err(ConfigError::Problems)?;
         let settings = valid.settings;
         let policy_file = settings.policy_file.clone().map(PolicyFile::open).transpose()?;

@@ -176,9 +176,9 @@ pub fn member_name(given: &str) -> Parsed<String> {
 pub fn log_level(given: &str) -> Parsed<String> {
     // `EnvFilter` would accept a misspelled level as the name of a module, so a bare word must be a level.
     let is_level = |word: &str| word.parse::<tracing::level_filters::LevelFilter>().is_ok();
-    let has_levels = given.split(',').all(|part| part.contains(['=', '[']) || is_level(part.trim()));
+    let are_words_levels = given.split(',').all(|part| part.contains(['=', '[']) || is_level(part.trim()));
     match tracing_subscriber::EnvFilter::try_new(given) {
-        Ok(_) if !given.is_empty() && has_levels => Ok(given.into()),
+        Ok(_) if !given.is_empty() && are_words_levels => Ok(given.into()),
         _ => Err(Expected::Format("error, warn, info, debug, trace, or a filter such as info,prefixd=debug")),
     }
 }
@@ -199,8 +199,8 @@ pub fn review_url(given: &str) -> Parsed<BaseUrl> {
 
 /// Parses the URL of an OTLP collector, and returns it as it was written.
 pub fn collector_url(given: &str) -> Parsed<String> {
-    url_with_scheme(given).ok_or(Expected::Format("a URL such as http://127.0.0.1:4317"))?;
-    Ok(given.into())
+    let is_valid = url_with_scheme(given).is_some();
+    if is_valid { Ok(given.into()) } else { Err(Expected::Format("a URL such as http://127.0.0.1:4317")) }
 }
 
 fn url_with_scheme(given: &str) -> Option<BaseUrl> {
@@ -272,41 +272,41 @@ mod tests {
 
     #[test]
     fn parses_and_formats_durations() {
-        let any = duration(Duration::ZERO..=Duration::from_secs(1 << 30));
+        let parse = duration(Duration::ZERO..=Duration::from_secs(1 << 30));
         for (given, ms) in
             [("30m", 1_800_000), ("500ms", 500), ("1h30m", 5_400_000), ("0", 0), ("1.5s", 1_500), ("2d", 172_800_000)]
         {
-            assert_eq!(any(given).map(|d| d.as_millis()), Ok(ms), "{given}");
+            assert_eq!(parse(given).map(|d| d.as_millis()), Ok(ms), "{given}");
         }
         for wrong in ["", "30", "m", "-1s", "1x", "1 s", "1.2.3s", "s1", "99999999999999999999d"] {
-            assert!(any(wrong).is_err(), "{wrong}");
+            assert!(parse(wrong).is_err(), "{wrong}");
         }
         for text in ["30m", "500ms", "90m", "0", "2d", "7us"] {
-            assert_eq!(any(text).map(format_duration), Ok(text.to_owned()));
+            assert_eq!(parse(text).map(format_duration), Ok(text.to_owned()));
         }
     }
 
     #[test]
     fn parses_bytes_with_units_within_the_range() {
-        let some = bytes(1..=8 << 20);
+        let parse = bytes(1..=8 << 20);
         for (given, n) in [("8MiB", 8 << 20), ("64KiB", 64 << 10), ("1000", 1000), ("5B", 5), ("1_000", 1000)] {
-            assert_eq!(some(given), Ok(n), "{given}");
+            assert_eq!(parse(given), Ok(n), "{given}");
         }
         for wrong in ["0", "9MiB", "1GB", "1TiB", "MiB", "-1", "99999999999999999GiB"] {
             let expected = "a size from 1B to 8MiB with a unit (B, KiB, MiB, GiB, TiB), such as 8MiB";
-            assert_eq!(some(wrong).unwrap_err().to_string(), expected, "{wrong}");
+            assert_eq!(parse(wrong).unwrap_err().to_string(), expected, "{wrong}");
         }
     }
 
     #[test]
     fn parses_addresses_and_peers() {
-        assert!(bind_addr("localhost:0").is_ok_and(|a| a.ip().is_loopback()));
-        assert!(bind_addr("[::]:1").is_ok() && bind_addr("node0:1").is_err() && bind_addr("127.0.0.1").is_err());
-        let two = peers("a=h1:9091, b=[::1]:9091").unwrap_or_default();
-        assert_eq!(
-            two.iter().map(|p| (p.name.as_str(), p.addr.as_str())).collect::<Vec<_>>(),
-            [("a", "h1:9091"), ("b", "[::1]:9091")]
-        );
+        assert!(bind_addr("localhost:0").unwrap().ip().is_loopback());
+        assert!(bind_addr("[::]:1").is_ok());
+        assert!(bind_addr("node0:1").is_err());
+        assert!(bind_addr("127.0.0.1").is_err());
+        let members = peers("a=h1:9091, b=[::1]:9091").unwrap();
+        let parts: Vec<_> = members.iter().map(|peer| (peer.name.as_str(), peer.addr.as_str())).collect();
+        assert_eq!(parts, [("a", "h1:9091"), ("b", "[::1]:9091")]);
         for wrong in ["a", "a=", "a=h", "a=h:0", "=h:1", "a=h:1,", "a b=h:1", "a=h:99999"] {
             assert!(peers(wrong).is_err(), "{wrong}");
         }
@@ -318,6 +318,8 @@ mod tests {
         for wrong in ["nan", "inf", "-0.1", "1.1", ""] {
             assert!(real(0.0..=1.0)(wrong).is_err(), "{wrong}");
         }
-        assert!(non_negative("2147483648").is_err() && non_negative("-1").is_err() && non_negative("64") == Ok(64));
+        assert!(non_negative("2147483648").is_err());
+        assert!(non_negative("-1").is_err());
+        assert_eq!(non_negative("64"), Ok(64));
     }
 }

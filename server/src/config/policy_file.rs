@@ -51,9 +51,9 @@ pub struct PolicyFile {
     set: PolicySet,
 }
 
-/// Result of checking the file for changes.
+/// Result of reading the file again.
 #[derive(Debug, PartialEq, Eq)]
-enum Check {
+enum Reload {
     Unchanged,
     Changed,
 }
@@ -70,17 +70,17 @@ impl PolicyFile {
     }
 
     /// Reads the file again, and parses it if it has changed. After an error, the last valid set stays in use.
-    fn check(&mut self) -> Result<Check, PolicyFileError> {
+    fn reload(&mut self) -> Result<Reload, PolicyFileError> {
         let content = read(&self.path);
         // An `io::Error` can be neither cloned nor compared, but its kind can.
         let this_read = content.as_ref().cloned().map_err(io::Error::kind);
         if this_read == self.last_read {
-            return Ok(Check::Unchanged);
+            return Ok(Reload::Unchanged);
         }
         self.last_read = this_read;
         let content = content.map_err(|error| PolicyFileError::new(&self.path, error))?;
         self.set = parse(&self.path, &content)?;
-        Ok(Check::Changed)
+        Ok(Reload::Changed)
     }
 
     /// Watches the file until the node stops. While this node leads, proposes the file's policy set if it differs from
@@ -91,15 +91,15 @@ impl PolicyFile {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while stopping.run_until_cancelled(ticks.tick()).await.is_some() {
             let task = tokio::task::spawn_blocking(move || {
-                let check = self.check();
-                (self, check)
+                let result = self.reload();
+                (self, result)
             });
-            // The check doesn't panic, and is cancelled only together with the runtime.
-            let Ok((file, check)) = task.await else { return };
+            // The task doesn't panic, and is cancelled only together with the runtime.
+            let Ok((file, result)) = task.await else { return };
             self = file;
-            match check {
-                Ok(Check::Unchanged) => {}
-                Ok(Check::Changed) => {
+            match result {
+                Ok(Reload::Unchanged) => {}
+                Ok(Reload::Changed) => {
                     record_validity(true);
                     tracing::info!(file = %self.path.display(), "policy file changed");
                 }
@@ -195,19 +195,23 @@ mod tests {
         std::fs::write(&path, JSON).unwrap();
         let mut file = PolicyFile::open(path.clone()).unwrap();
         let valid = file.set.clone();
-        assert_eq!(file.check().unwrap(), Check::Unchanged);
+        assert_eq!(file.reload().unwrap(), Reload::Unchanged);
         for invalid in ["{", r#"{"version":9}"#] {
             std::fs::write(&path, invalid).unwrap();
-            assert!(file.check().is_err(), "{invalid}");
-            assert_eq!((file.check().unwrap(), &file.set), (Check::Unchanged, &valid));
+            assert!(file.reload().is_err(), "{invalid}");
+            assert_eq!(file.reload().unwrap(), Reload::Unchanged);
+            assert_eq!(file.set, valid);
         }
         std::fs::remove_file(&path).unwrap();
-        assert!(file.check().is_err());
-        assert_eq!((file.check().unwrap(), &file.set), (Check::Unchanged, &valid));
+        assert!(file.reload().is_err());
+        assert_eq!(file.reload().unwrap(), Reload::Unchanged);
+        assert_eq!(file.set, valid);
         std::fs::write(&path, JSON).unwrap();
-        assert_eq!((file.check().unwrap(), &file.set), (Check::Changed, &valid));
+        assert_eq!(file.reload().unwrap(), Reload::Changed);
+        assert_eq!(file.set, valid);
         std::fs::write(&path, r#"{"version":7}"#).unwrap();
-        assert_eq!((file.check().unwrap(), file.set), (Check::Changed, PolicySet::default()));
+        assert_eq!(file.reload().unwrap(), Reload::Changed);
+        assert_eq!(file.set, PolicySet::default());
     }
 
     #[test]

@@ -11,7 +11,7 @@ use crate::config::raw::RawSettings;
 use crate::config::sources::{FileText, Overrides, SettingsFile, merge};
 use crate::config::table::{Reloading, SettingSpec};
 use crate::config::validate::validate;
-use crate::config::{Config, ConfigError, is_any_given};
+use crate::config::{Config, ConfigError, is_enabled};
 use anyhow::{anyhow, bail};
 
 /// The effect of a valid settings file on a running node.
@@ -37,7 +37,7 @@ impl Change {
         let text = FileText { path: &file.path, content };
         let wanted_values = merge(&specs, &file.overrides, Some(text)).map_err(one_line)?;
         let edit = FileEdit::parse(&specs, file, text).map_err(one_line)?;
-        // The file may have been read while it was being written.
+        // These two checks catch a file that was read while it was being written.
         if content.trim().is_empty() && !file.first_content.trim().is_empty() {
             bail!("the file is empty");
         }
@@ -57,14 +57,12 @@ impl Change {
         check_files_for_restart(&wanted, &needs_restart)?;
 
         // The applied values must also be valid together with the old values that stay until a restart.
-        let mut values = running.raw.clone();
-        for spec in &applied {
-            values.copy_from(&wanted.raw, spec.key);
-        }
-        let conflict = |error| anyhow!("{error}, until a restart changes {}", keys(&needs_restart).join(", "));
+        let config = running
+            .with_values_from(&wanted, &applied)
+            .map_err(|error| anyhow!("{error}, until a restart changes {}", keys(&needs_restart).join(", ")))?;
         let overridden = specs.iter().filter(|spec| edit.is_overridden(spec.key, &wanted));
         Ok(Self {
-            config: running.with_values(values).map_err(conflict)?,
+            config,
             applied: keys(&applied),
             needs_restart: keys(&needs_restart),
             overridden: overridden.map(|spec| describe_override(spec, &file.overrides)).collect(),
@@ -95,28 +93,40 @@ impl Config {
     /// Returns this configuration with other values, which are validated as a whole. An extension that runs keeps
     /// running, even without any of its settings.
     fn with_values(&self, raw: RawSettings) -> anyhow::Result<Self> {
-        let extension = self.extension_settings.filter(|table| self.extension.is_some() || is_any_given(table, &raw));
-        let valid = validate(&raw, extension, Some(&self.node_name));
-        let valid = valid.map_err(|problems| one_line(ConfigError::Problems(problems)))?;
+        let is_running = self.extension.is_some();
+        let extension = self.extension_settings.filter(|extension| is_running || is_enabled(extension, &raw));
+        // The host name is only a default for the node's name, which a running node keeps.
+        let host_name = Some(self.node_name.as_str());
+        let valid = validate(&raw, extension, host_name).map_err(ConfigError::Problems).map_err(one_line)?;
         Ok(Self { settings: valid.settings, extension: valid.extension, raw, ..self.clone() })
+    }
+
+    /// Returns this configuration with the settings in `specs` taken from `other`.
+    fn with_values_from(&self, other: &Self, specs: &[&SettingSpec]) -> anyhow::Result<Self> {
+        let mut values = self.raw.clone();
+        for spec in specs {
+            values.copy_from(&other.raw, spec.key);
+        }
+        self.with_values(values)
     }
 
     /// Returns the settings that were added or removed, if a restart with `wanted` would start or stop the extension.
     /// Comparing values would miss them, because a setting starts the extension even if it has its default value.
     fn settings_that_toggle_extension(&self, first: &RawSettings, wanted: &RawSettings) -> Vec<&'static SettingSpec> {
-        let Some(table) = self.extension_settings else { return Vec::new() };
-        let would_run = is_any_given(table, wanted);
+        let Some(extension) = self.extension_settings else { return Vec::new() };
+        let would_run = is_enabled(extension, wanted);
         if would_run == self.extension.is_some() {
             return Vec::new();
         }
-        table.specs.iter().filter(|spec| first.is_default(spec.key) != wanted.is_default(spec.key)).collect()
+        extension.specs.iter().filter(|spec| first.is_default(spec.key) != wanted.is_default(spec.key)).collect()
     }
 
     /// True if a setting can take its wanted value without a restart.
     fn can_reload(&self, spec: &SettingSpec, wanted: &Self) -> bool {
         let key = spec.key;
-        let stopped_extension = self.extension_settings.filter(|_| self.extension.is_none());
-        let would_start_extension = stopped_extension.is_some_and(|table| table.specs.iter().any(|own| own.key == key));
+        let is_extension_key =
+            self.extension_settings.is_some_and(|extension| extension.specs.iter().any(|spec| spec.key == key));
+        let would_start_extension = is_extension_key && self.extension.is_none();
         !would_start_extension && spec.reloading.allows(self.raw.text(key), wanted.raw.text(key))
     }
 }
@@ -152,7 +162,8 @@ fn check_files_for_restart(wanted: &Config, needs_restart: &[&SettingSpec]) -> a
     if has_key(needs_restart, "data_dir") {
         check_data_dir(&wanted.settings)?;
     }
-    // A reloadable setting needs a restart if it turns TLS, authentication or the extension on or off.
+    // A reloadable setting needs a restart only if it turns TLS, authentication or the extension on or off. Each of
+    // these changes which credentials the node opens.
     if needs_restart.iter().any(|spec| spec.reloading != Reloading::Never) {
         Credentials::open(wanted)?;
     }
@@ -208,22 +219,25 @@ mod tests {
         Example::parse(change.config.raw()).unwrap().servers
     }
 
-    fn change(first: &str, second: &str) -> anyhow::Result<Change> {
+    fn change(first: &str, new: &str) -> anyhow::Result<Change> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, first).unwrap();
         let args = ServeArgs { config: Some(file.path().into()), extension: Some(&EXAMPLE), ..ServeArgs::default() };
         let args = args.with_environment(|name| (name == "PREFIXD_LOG_LEVEL").then(|| "warn".to_owned()));
         let config = Config::resolve(&args, None).unwrap();
-        Change::new(&config, config.file.as_ref().unwrap(), second)
+        Change::new(&config, config.file.as_ref().unwrap(), new)
     }
 
     #[test]
-    fn no_beginning_of_a_file_unsets_an_essential_setting() {
+    fn a_truncated_file_never_unsets_a_setting_implicitly() {
         let content = "# Settings\ndefault_ttl = '1m'\nservers = [\n'a',\n'b',\n]\nkeep_log_entries = 10\n";
         for length in 0..=content.len() {
             match change(content, &content[..length]) {
                 Ok(change) => assert_eq!(servers(&change).len(), 2, "{length}"),
-                Err(error) => assert!(length < content.len() && !error_chain(&*error).contains('\n'), "{error}"),
+                Err(error) => {
+                    assert!(length < content.len(), "the whole file was rejected: {error}");
+                    assert!(!error_chain(&*error).contains('\n'), "{error}");
+                }
             }
         }
         assert!(servers(&change(content, "servers = ''").unwrap()).is_empty());
@@ -250,7 +264,8 @@ mod tests {
         for line in ["servers = 'a'", "servers = ''"] {
             let added = change("default_ttl = '1m'", &format!("default_ttl = '1m'\n{line}")).unwrap();
             assert_eq!(added.needs_restart, ["servers"], "{line}");
-            assert!(added.applied.is_empty() && added.config.extension.is_none(), "{line}");
+            assert!(added.applied.is_empty(), "{line}");
+            assert!(added.config.extension.is_none(), "{line}");
         }
         let removed = change("servers = ''", "default_ttl = '30m'").unwrap();
         assert_eq!(removed.needs_restart, ["servers"]);

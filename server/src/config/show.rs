@@ -29,13 +29,13 @@ impl Config {
         let key = spec.key;
         let is_unset = setting.text.is_empty();
         let has_default = !(spec.default)().is_empty();
-        let line = match self.resolved_text(key) {
-            Some(text) if is_unset => return format!("{key} = {}  # derived from other settings", toml_literal(&text)),
-            Some(text) => format!("{key} = {}", toml_literal(&text)),
-            // With a default, the empty value must stay in the file to override it.
-            None if is_unset && !has_default => format!("# {key} is not set"),
-            None => format!("{key} = {}", toml_literal(&setting.text)),
-        };
+        let resolved = self.resolved_text(key);
+        let value = toml_literal(resolved.as_deref().unwrap_or(setting.text.as_str()));
+        if is_unset && resolved.is_some() {
+            return format!("{key} = {value}  # derived from other settings");
+        }
+        // With a default, the empty value must stay in the file to override it.
+        let line = if is_unset && !has_default { format!("# {key} is not set") } else { format!("{key} = {value}") };
         if setting.source == Source::Default { line } else { format!("{line}  # {}", setting.source) }
     }
 

@@ -31,7 +31,7 @@ pub(super) fn validate(
     let mut requirements = None;
     if let Some(extension) = extension {
         match (extension.validate)(raw, &settings) {
-            Ok(valid) => requirements = Some(valid),
+            Ok(required) => requirements = Some(required),
             Err(violations) => problems.extend(violations),
         }
     }
@@ -44,14 +44,17 @@ pub(super) fn validate(
     check_policy_source(&settings, &mut problems);
     check_peers(&settings, &mut problems);
     let node_name = resolve_node_name(&settings, host_name);
-    match resolve_bootstrap(&settings) {
-        Ok(bootstrap) if problems.is_empty() => Ok(Valid { settings, extension: requirements, bootstrap, node_name }),
-        Ok(_) => Err(problems),
+    let bootstrap = match resolve_bootstrap(&settings) {
+        Ok(bootstrap) => bootstrap,
         Err(problem) => {
             problems.push(problem);
-            Err(problems)
+            return Err(problems);
         }
+    };
+    if !problems.is_empty() {
+        return Err(problems);
     }
+    Ok(Valid { settings, extension: requirements, bootstrap, node_name })
 }
 
 /// Parses the settings of the index service. Unlike [`Settings::parse`], reports all invalid values of both tables.
@@ -98,13 +101,13 @@ fn check_certificates(settings: &Settings, problems: &mut Vec<Problem>) {
         (None, Some(_)) => problem("internal_tls_key_file", "needs --internal-tls-cert-file"),
         _ => {}
     }
-    let node = [
+    let node_tls_files = [
         ("node_tls_cert_file", &settings.node_tls_cert_file),
         ("node_tls_key_file", &settings.node_tls_key_file),
         ("node_tls_ca_file", &settings.node_tls_ca_file),
     ];
-    if node.iter().any(|(_, path)| path.is_some()) {
-        for (key, _) in node.iter().filter(|(_, path)| path.is_none()) {
+    if node_tls_files.iter().any(|(_, path)| path.is_some()) {
+        for (key, _) in node_tls_files.iter().filter(|(_, path)| path.is_none()) {
             problem(
                 key,
                 "is missing: mutual TLS needs --node-tls-cert-file, --node-tls-key-file and --node-tls-ca-file",

@@ -1,4 +1,4 @@
-//! FindAncestors: finds the blocks before an *orphan*, a stored block whose parent the producer doesn't know.
+//! FindAncestors: finds the blocks before an *orphan*, a run of stored blocks whose parent the producer doesn't know.
 //!
 //! Hashes are chained, so a prompt continues with the orphan's content only after the right parent hash. Each node
 //! searches its [recent lookups](crate::recent_lookups), and the prompts that its extension has sent to the replica.
@@ -8,7 +8,7 @@ use crate::extension::Extension;
 use crate::recent_lookups::{RecentLookups, RecentPrompt};
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt};
-use prefixd_index::engine::ReplicaId;
+use prefixd_index::engine::{Registration, ReplicaId};
 use prefixd_index::fingerprint;
 use prefixd_proto::admin::MemberStatus;
 use prefixd_proto::engine::{Ancestors, FindAncestorsRequest, FindAncestorsResponse, Orphan};
@@ -19,10 +19,11 @@ use prost::Message;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
+use tokio::task::JoinError;
 use tokio::time::timeout;
 
 /// Time limit for calling a peer that doesn't answer status polls. After it, the peer is considered down.
-const PEER_TIMEOUT: Duration = Duration::from_millis(500);
+const SILENT_PEER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time for a search on one node, including its wait for other searches.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of blocks that are compared for one orphan. Only very repetitive prompts need more, and the
@@ -87,8 +88,8 @@ impl AncestorSearch {
     /// that node may know another candidate.
     pub async fn find(&self, request: FindAncestorsRequest) -> FindAncestorsResponse {
         let members = self.node.polled_members();
-        let peer_ids = self.node.other_members().map(|(_, members)| members).unwrap_or_default();
-        let peers = members.members.iter().filter(|member| peer_ids.contains_key(&member.node_id));
+        let peer_names = self.node.other_members().map(|(_own_id, names)| names).unwrap_or_default();
+        let peers = members.members.iter().filter(|member| peer_names.contains_key(&member.node_id));
         let peer_searches = join_all(peers.map(|peer| self.find_on_peer(peer, &request)));
         let (local, mut results) = tokio::join!(self.find_locally(request.clone()), peer_searches);
         results.push(local);
@@ -108,7 +109,7 @@ impl AncestorSearch {
         let call = IndexCall { find_ancestors: Some(request.clone()) };
         // Only a peer that has answered the status poll has a readiness.
         let is_running = peer.ready.is_some();
-        let limit = if is_running { SEARCH_TIMEOUT } else { PEER_TIMEOUT };
+        let limit = if is_running { SEARCH_TIMEOUT } else { SILENT_PEER_TIMEOUT };
         let mut frames = match timeout(limit, self.node.call(peer.node_id, call.encode_to_vec().into())).await {
             Ok(Ok(frames)) => frames,
             Err(_elapsed) if is_running => return NodeResult::Unfinished,
@@ -127,33 +128,40 @@ impl AncestorSearch {
     async fn find_locally(&self, request: FindAncestorsRequest) -> NodeResult {
         let FindAncestorsRequest { tenant_id, model_id, replica_id, orphans } = request;
         let id = ReplicaId { tenant: tenant_id, model: model_id, replica: replica_id };
-        let Some(engine) = self.node.view().engine(&id).map(|summary| summary.engine.registration) else {
+        let Some(registration) = self.node.view().engine(&id).map(|summary| summary.engine.registration) else {
             return NodeResult::Finished(nothing_found(&orphans).ancestors);
         };
-        // Lookups are remembered only for engines that search. The tenant's lock comes first, so that each tenant has
-        // at most one search waiting for the node's lock.
-        let tenant_lock = self.lookups.subscribe(&engine, Instant::now());
-        let search = async {
-            let tenant_guard = tenant_lock.lock_owned().await;
-            let node_guard = Arc::clone(&self.search_lock).lock_owned().await;
-            let lookups = Arc::clone(&self.lookups);
-            let extension = self.extension.get().and_then(Weak::upgrade);
-            let routed = extension.map(|extension| extension.recent_prompts(&id)).unwrap_or_default();
-            let work = move || {
-                // The thread holds the locks, because it continues after a timeout.
-                let _guards = (tenant_guard, node_guard);
-                let mut prompts = lookups.prompts(&engine, Instant::now());
-                prompts.extend(routed);
-                orphans.iter().map(|orphan| ancestors(&prompts, orphan)).collect()
-            };
-            tokio::task::spawn_blocking(work).await
-        };
-        match timeout(SEARCH_TIMEOUT, search).await {
+        // A node remembers lookups only for the engines that search.
+        let tenant_lock = self.lookups.subscribe(&registration, Instant::now());
+        match timeout(SEARCH_TIMEOUT, self.lock_and_search(tenant_lock, registration, orphans)).await {
             Ok(Ok(ancestors)) => NodeResult::Finished(ancestors),
             // The panic hook has logged the failure.
             Ok(Err(_panic)) => NodeResult::Unfinished,
             Err(_elapsed) => NodeResult::Unfinished,
         }
+    }
+
+    /// Waits for earlier searches, and then searches on a blocking thread.
+    async fn lock_and_search(
+        &self,
+        tenant_lock: Arc<Mutex<()>>,
+        registration: Registration,
+        orphans: Vec<Orphan>,
+    ) -> Result<Vec<Ancestors>, JoinError> {
+        // The tenant's lock comes first, so that each tenant has at most one search waiting for the node's lock.
+        let tenant_guard = tenant_lock.lock_owned().await;
+        let node_guard = Arc::clone(&self.search_lock).lock_owned().await;
+        let lookups = Arc::clone(&self.lookups);
+        let extension = self.extension.get().and_then(Weak::upgrade);
+        let sent_prompts = extension.map(|extension| extension.recent_prompts(&registration.id)).unwrap_or_default();
+        let search = move || {
+            // The thread holds the locks, because it continues after a timeout.
+            let _guards = (tenant_guard, node_guard);
+            let mut prompts = lookups.prompts(&registration, Instant::now());
+            prompts.extend(sent_prompts);
+            orphans.iter().map(|orphan| find_in_prompts(&prompts, orphan)).collect()
+        };
+        tokio::task::spawn_blocking(search).await
     }
 }
 
@@ -172,7 +180,7 @@ fn merge(merged: &mut [Ancestors], from_node: &[Ancestors]) {
     }
 }
 
-/// Adds a prefix that an orphan can follow. An empty prefix is ignored.
+/// Adds a prefix that an orphan can follow. As on the wire, an empty prefix means that none was found.
 fn add_candidate(found: &mut Ancestors, prefix: &[u64]) {
     if found.ambiguous || prefix.is_empty() {
         return;
@@ -186,22 +194,22 @@ fn add_candidate(found: &mut Ancestors, prefix: &[u64]) {
 
 /// Finds the prefix that the blocks of an orphan follow in the prompts. The blocks may go on beyond the end of a
 /// prompt, into its answer.
-fn ancestors(prompts: &[RecentPrompt], orphan: &Orphan) -> Ancestors {
+fn find_in_prompts(prompts: &[RecentPrompt], orphan: &Orphan) -> Ancestors {
     let mut found = Ancestors::default();
     let contents = &orphan.content_hashes[..orphan.content_hashes.len().min(MAX_ORPHAN_BLOCKS)];
     let Some(first) = contents.first() else { return found };
-    let mut compared = 0;
+    let mut compared_blocks = 0;
     for prompt in prompts.iter().filter(|prompt| *prompt.adapter == *orphan.adapter_id) {
         for position in fingerprint::positions_of(&prompt.hashes, *first) {
             let (before, after) = prompt.hashes.split_at(position);
             let expected = fingerprint::chain_of_contents(before.last().copied(), contents.iter().copied());
-            let equal = expected.zip(after).take_while(|(expected, hash)| expected == *hash).count();
-            let ends_in_orphan = equal == after.len() && equal >= MIN_EQUAL_BLOCKS;
-            if equal == contents.len() || ends_in_orphan {
+            let equal_blocks = expected.zip(after).take_while(|(expected, hash)| expected == *hash).count();
+            let ends_in_orphan = equal_blocks == after.len() && equal_blocks >= MIN_EQUAL_BLOCKS;
+            if equal_blocks == contents.len() || ends_in_orphan {
                 add_candidate(&mut found, before);
             }
-            compared += equal;
-            if found.ambiguous || compared > MAX_COMPARED_BLOCKS {
+            compared_blocks += equal_blocks;
+            if found.ambiguous || compared_blocks > MAX_COMPARED_BLOCKS {
                 return AMBIGUOUS;
             }
         }
@@ -220,14 +228,15 @@ mod tests {
             hashes: fingerprint::chain_of_contents(None, contents.into_iter()).collect(),
         });
         let find = |adapter: &str, contents: &[u64]| {
-            ancestors(&prompts, &Orphan { adapter_id: adapter.into(), content_hashes: contents.into() })
+            find_in_prompts(&prompts, &Orphan { adapter_id: adapter.into(), content_hashes: contents.into() })
         };
         assert_eq!(find("", &[2, 3]).prefix_hashes, prompts[0].hashes[..1]);
         assert_eq!(find("", &[3, 6, 7]).prefix_hashes, prompts[2].hashes[..2], "the blocks go on into the answer");
         assert_eq!(find("", &[3]), AMBIGUOUS);
         assert_eq!(find("sql", &[2, 3]), Ancestors::default());
-        for contents in [&[3, 7][..], &[4, 7], &[1], &[]] {
-            assert_eq!(find("", contents), Ancestors::default());
-        }
+        assert_eq!(find("", &[3, 7]), Ancestors::default(), "the second block differs");
+        assert_eq!(find("", &[4, 7]), Ancestors::default(), "the prompt ends after one equal block");
+        assert_eq!(find("", &[1]), Ancestors::default(), "a first block has no ancestors");
+        assert_eq!(find("", &[]), Ancestors::default());
     }
 }

@@ -31,20 +31,20 @@ pub(super) struct ByteBudget {
 /// The bytes that are charged to the budget.
 #[derive(Default)]
 struct Held {
-    requests: CallerUsage<Caller>,
-    answers: CallerUsage<Caller>,
-    /// The parts of `requests`, by id.
-    messages: HashMap<u64, Message>,
+    request_bytes: CallerUsage<Caller>,
+    answer_bytes: CallerUsage<Caller>,
+    /// The requests whose sizes add up to `request_bytes`, by id.
+    requests: HashMap<u64, ChargedRequest>,
     last_id: u64,
 }
 
-/// A request message that is charged to the budget.
+/// A request that is charged to the budget.
 #[derive(Clone)]
-struct Message {
+struct ChargedRequest {
     id: u64,
     caller: Caller,
     bytes: usize,
-    evicted: Arc<EvictionSignal>,
+    eviction: Arc<EvictionSignal>,
 }
 
 /// Tells the task that reads a request that the request was evicted. The flag guards no data, and the waker
@@ -56,38 +56,38 @@ struct EvictionSignal {
 }
 
 impl Held {
-    fn new_message(&mut self, caller: Caller) -> Message {
+    fn new_request(&mut self, caller: Caller) -> ChargedRequest {
         self.last_id += 1;
-        Message { id: self.last_id, caller, bytes: 0, evicted: Arc::default() }
+        ChargedRequest { id: self.last_id, caller, bytes: 0, eviction: Arc::default() }
     }
 
-    /// Frees the bytes of a message. Returns `None` if it was already evicted.
-    fn release(&mut self, id: u64) -> Option<Message> {
-        let message = self.messages.remove(&id)?;
-        self.requests.remove(&message.caller, message.bytes);
-        Some(message)
+    /// Frees the bytes of a request. Returns `None` if it was already evicted.
+    fn release(&mut self, id: u64) -> Option<ChargedRequest> {
+        let request = self.requests.remove(&id)?;
+        self.request_bytes.remove(&request.caller, request.bytes);
+        Some(request)
     }
 
-    /// Evicts messages until `extra` more bytes of `caller` fit within `limit`; false if they still don't fit. Only
-    /// callers that hold more than `caller` wants are affected, so it never evicts its own messages.
+    /// Evicts requests until `extra` more bytes fit within `limit`, and returns false if that isn't possible. Only
+    /// callers that hold more than the new total of `caller` lose requests, so a caller never evicts its own.
     fn make_room(&mut self, caller: &Caller, extra: usize, limit: usize) -> bool {
-        let wanted = self.requests.held_by(caller) + extra;
-        while self.requests.total() + extra > limit {
-            let Some(victim) = self.choose_victim(wanted).and_then(|id| self.release(id)) else { return false };
-            victim.evicted.is_set.store(true, Relaxed);
-            victim.evicted.reader.wake();
+        let new_total = self.request_bytes.held_by(caller) + extra;
+        while self.request_bytes.total() + extra > limit {
+            let Some(victim) = self.choose_victim(new_total).and_then(|id| self.release(id)) else { return false };
+            victim.eviction.is_set.store(true, Relaxed);
+            victim.eviction.reader.wake();
         }
         true
     }
 
-    /// Returns the id of the largest message of the heaviest caller, if that caller holds more than `threshold` bytes.
+    /// Returns the id of the largest request of the heaviest caller, if that caller holds more than `threshold` bytes.
     fn choose_victim(&self, threshold: usize) -> Option<u64> {
-        let (heaviest, bytes) = self.requests.largest()?;
+        let (heaviest, bytes) = self.request_bytes.largest()?;
         if bytes <= threshold {
             return None;
         }
-        let messages = self.messages.values().filter(|message| message.caller == *heaviest);
-        messages.max_by_key(|message| message.bytes).map(|message| message.id)
+        let requests = self.requests.values().filter(|request| request.caller == *heaviest);
+        requests.max_by_key(|request| request.bytes).map(|request| request.id)
     }
 }
 
@@ -100,7 +100,7 @@ impl ByteBudget {
     fn with_held<R>(&self, change: impl FnOnce(&mut Held) -> R) -> R {
         let mut held = self.held.lock();
         let result = change(&mut held);
-        let total = held.requests.total() + held.answers.total();
+        let total = held.request_bytes.total() + held.answer_bytes.total();
         self.metrics.connections.call_bytes.store(total as u64, Relaxed);
         result
     }
@@ -116,8 +116,8 @@ impl ByteBudget {
 pub(super) struct RequestBytes {
     budget: Arc<ByteBudget>,
     caller: Caller,
-    /// A copy of the entry in [`Held::messages`]; `None` until the request exceeds [`UNCHARGED_BYTES`].
-    charged: Option<Message>,
+    /// A copy of the entry in [`Held::requests`]; `None` until the request exceeds [`UNCHARGED_BYTES`].
+    charged: Option<ChargedRequest>,
 }
 
 impl RequestBytes {
@@ -134,21 +134,21 @@ impl RequestBytes {
         if self.is_evicted() {
             return Err(self.budget.reject());
         }
-        let charged_bytes = self.charged.as_ref().map_or(0, |message| message.bytes);
+        let charged_bytes = self.charged.as_ref().map_or(0, |request| request.bytes);
         if bytes <= charged_bytes || bytes <= UNCHARGED_BYTES {
             return Ok(());
         }
         let extra = bytes - charged_bytes;
         let has_room = self.budget.with_held(|held| {
             // Another thread may have evicted the request since the check above.
-            let is_evicted = self.charged.as_ref().is_some_and(|message| !held.messages.contains_key(&message.id));
+            let is_evicted = self.charged.as_ref().is_some_and(|request| !held.requests.contains_key(&request.id));
             if is_evicted || !held.make_room(&self.caller, extra, self.budget.limit_per_direction) {
                 return false;
             }
-            let message = self.charged.get_or_insert_with(|| held.new_message(self.caller));
-            message.bytes = bytes;
-            held.requests.add(&self.caller, extra);
-            held.messages.insert(message.id, message.clone());
+            let request = self.charged.get_or_insert_with(|| held.new_request(self.caller));
+            request.bytes = bytes;
+            held.request_bytes.add(&self.caller, extra);
+            held.requests.insert(request.id, request.clone());
             true
         });
         if has_room { Ok(()) } else { Err(self.budget.reject()) }
@@ -156,20 +156,20 @@ impl RequestBytes {
 
     /// Returns the status for the call once the request is evicted.
     pub(super) fn poll_evicted(&self, context: &Context<'_>) -> Poll<Status> {
-        let Some(message) = &self.charged else { return Poll::Pending };
-        message.evicted.reader.register(context.waker());
+        let Some(request) = &self.charged else { return Poll::Pending };
+        request.eviction.reader.register(context.waker());
         if self.is_evicted() { Poll::Ready(self.budget.reject()) } else { Poll::Pending }
     }
 
     fn is_evicted(&self) -> bool {
-        self.charged.as_ref().is_some_and(|message| message.evicted.is_set.load(Relaxed))
+        self.charged.as_ref().is_some_and(|request| request.eviction.is_set.load(Relaxed))
     }
 }
 
 impl Drop for RequestBytes {
     fn drop(&mut self) {
-        if let Some(message) = &self.charged {
-            self.budget.with_held(|held| held.release(message.id));
+        if let Some(request) = &self.charged {
+            self.budget.with_held(|held| held.release(request.id));
         }
     }
 }
@@ -188,14 +188,14 @@ impl AnswerBytes {
     /// RESOURCE_EXHAUSTED if the caller may not hold that much.
     pub(super) fn new(budget: Arc<ByteBudget>, caller: Caller, bytes: usize) -> Result<Self, Status> {
         let has_room =
-            budget.with_held(|held| held.answers.add_within_share(&caller, bytes, budget.limit_per_direction));
+            budget.with_held(|held| held.answer_bytes.add_within_share(&caller, bytes, budget.limit_per_direction));
         if has_room { Ok(Self { budget, caller, bytes }) } else { Err(budget.reject()) }
     }
 }
 
 impl Drop for AnswerBytes {
     fn drop(&mut self) {
-        self.budget.with_held(|held| held.answers.remove(&self.caller, self.bytes));
+        self.budget.with_held(|held| held.answer_bytes.remove(&self.caller, self.bytes));
     }
 }
 
@@ -210,7 +210,7 @@ mod tests {
     }
 
     fn total(budget: &ByteBudget) -> usize {
-        budget.with_held(|held| held.requests.total() + held.answers.total())
+        budget.with_held(|held| held.request_bytes.total() + held.answer_bytes.total())
     }
 
     #[test]
@@ -221,27 +221,29 @@ mod tests {
             held.grow_to(MIB).is_ok().then_some(held)
         };
         let mut held: Vec<_> = std::iter::from_fn(|| hold(1)).collect();
-        assert_eq!((held.len(), total(&budget)), (32, 32 * MIB), "one caller may hold half of the budget");
+        assert_eq!(held.len(), 32);
+        assert_eq!(total(&budget), 32 * MIB, "one caller may hold half of the budget");
         for port in 2..=32 {
             held.push(hold(port).expect("there is space for each caller"));
             assert_eq!(total(&budget), 32 * MIB);
         }
         assert!(hold(33).is_none(), "all callers hold the same");
-        let rejected = held.iter_mut().filter_map(|held| held.grow_to(1).err()).count();
-        assert_eq!(rejected, 31);
+        let evicted = held.iter_mut().filter_map(|held| held.grow_to(1).err()).count();
+        assert_eq!(evicted, 31);
         drop(held);
         assert_eq!(total(&budget), 0);
-        assert!(budget.with_held(|held| held.messages.is_empty() && held.requests.largest().is_none()));
+        assert!(budget.with_held(|held| held.requests.is_empty()));
+        assert!(budget.with_held(|held| held.request_bytes.largest().is_none()));
     }
 
     #[test]
-    fn a_message_that_is_rejected_while_it_grows_is_counted_once() {
+    fn a_request_that_is_evicted_while_it_grows_is_not_charged_again() {
         let budget = ByteBudget::new(4 * MIB, Arc::default());
         let [mut first, mut second] = [1, 2].map(|port| RequestBytes::new(budget.clone(), caller(port)));
         first.grow_to(2 * MIB).unwrap();
         second.grow_to(MIB).unwrap();
         // Simulates a thread that checked the signal just before the eviction.
-        first.charged.as_ref().unwrap().evicted.is_set.store(false, Relaxed);
+        first.charged.as_ref().unwrap().eviction.is_set.store(false, Relaxed);
         assert!(first.grow_to(2 * MIB + 1).is_err());
         assert_eq!(total(&budget), MIB);
     }
@@ -261,12 +263,12 @@ mod tests {
     }
 
     #[test]
-    fn small_messages_are_not_counted() {
+    fn small_requests_are_not_charged() {
         let budget = ByteBudget::new(2 * MIB, Arc::default());
         let mut held = RequestBytes::new(budget.clone(), Caller::Unknown);
-        for (size, counted) in [(1, 0), (UNCHARGED_BYTES, 0), (UNCHARGED_BYTES + 1, UNCHARGED_BYTES + 1)] {
+        for (size, charged) in [(1, 0), (UNCHARGED_BYTES, 0), (UNCHARGED_BYTES + 1, UNCHARGED_BYTES + 1)] {
             assert!(held.grow_to(size).is_ok());
-            assert_eq!(total(&budget), counted, "{size}");
+            assert_eq!(total(&budget), charged, "{size}");
         }
         assert_eq!(held.grow_to(MIB + 1).unwrap_err().code(), tonic::Code::ResourceExhausted);
     }

@@ -6,7 +6,7 @@ use crate::grpc::method::Method;
 use prefixd_net::caller_usage::{Budget, Charge};
 use std::sync::Arc;
 
-/// The limit divided by this number is the size of [`CallSlots::unattributed`].
+/// One in this many slots belongs to [`CallSlots::unattributed`].
 const UNATTRIBUTED_DIVISOR: usize = 8;
 /// Slots of a stream of events or metrics, which has a queue of responses.
 const RESPONSE_STREAM_SLOTS: usize = 4;
@@ -42,7 +42,7 @@ pub(super) struct CallSlots {
 /// The slots of one call, which are free again when this value is dropped.
 pub(super) enum Slot {
     Unattributed { _count: Arc<()> },
-    Attributed { _charge: Charge<Caller> },
+    Charged { _charge: Charge<Caller> },
 }
 
 impl CallSlots {
@@ -81,7 +81,7 @@ impl CallSlots {
             | Method::Heartbeat
             | Method::FindAncestors => self.guaranteed.charge(caller, 1).or_else(|| self.attributed.charge(caller, 1)),
         };
-        Some(Slot::Attributed { _charge: charge? })
+        Some(Slot::Charged { _charge: charge? })
     }
 
     /// Threads may race between this check and their clone, which exceeds the maximum by at most one slot each.
@@ -92,7 +92,7 @@ impl CallSlots {
 
     /// Takes a slot for the response to a refused lookup. Returns `None` if the caller has too many unread ones.
     pub(super) fn take_for_refusal(&self, caller: Caller) -> Option<Slot> {
-        Some(Slot::Attributed { _charge: self.refusals.charge(caller, 1)? })
+        Some(Slot::Charged { _charge: self.refusals.charge(caller, 1)? })
     }
 }
 

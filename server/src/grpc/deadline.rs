@@ -74,6 +74,8 @@ mod tests {
         ] {
             assert_eq!(earlier(one, other), expected);
         }
-        assert!(has_passed(Some(now)) && !has_passed(Some(later)) && !has_passed(None));
+        assert!(has_passed(Some(now)));
+        assert!(!has_passed(Some(later)));
+        assert!(!has_passed(None));
     }
 }

@@ -30,7 +30,7 @@ impl Generation {
 pub(super) struct Drains {
     /// The generation of new connections.
     current: watch::Sender<Generation>,
-    /// The connections of earlier generations are about to close, or closing.
+    /// The oldest generation that isn't marked as closing.
     oldest_open: RwLock<Generation>,
     /// Token of the streams that have begun since the last drain.
     stream_end: Mutex<CancellationToken>,
@@ -66,11 +66,11 @@ impl Drains {
 
     /// Drains the port while the node is unready, once it has been ready. Returns when `readiness` is closed.
     pub(super) async fn run(&self, mut readiness: watch::Receiver<Readiness>) {
-        if readiness.wait_for(|now| *now == Readiness::Ready).await.is_err() {
+        if readiness.wait_for(|state| *state == Readiness::Ready).await.is_err() {
             return;
         }
         loop {
-            if readiness.wait_for(|now| matches!(now, Readiness::Unready(_))).await.is_err() {
+            if readiness.wait_for(|state| matches!(state, Readiness::Unready(_))).await.is_err() {
                 return;
             }
             tracing::debug!("asking the clients of the gRPC port to reconnect, because this node is not ready");
@@ -119,7 +119,8 @@ mod tests {
         let first_drain = Instant::now();
         let new_stream = drains.stream_end();
         assert!(timeout(DRAIN_INTERVAL, old_stream.cancelled()).await.is_ok());
-        assert!(first_drain.elapsed() >= STREAM_GRACE && !new_stream.is_cancelled());
+        assert!(first_drain.elapsed() >= STREAM_GRACE);
+        assert!(!new_stream.is_cancelled());
         assert!(timeout(DRAIN_INTERVAL, current.changed()).await.is_ok());
         assert!(first_drain.elapsed() >= DRAIN_INTERVAL);
     }

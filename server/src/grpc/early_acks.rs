@@ -1,6 +1,6 @@
 //! Acknowledges removals *early*: once they are queued, before their commit. The API has one call for each evicted
 //! block, so a producer that waited for each commit couldn't keep up with its engine. With `--default-ack queued`,
-//! small reports are acknowledged early too.
+//! small reports are acknowledged early too. A *removal* evicts a block, or *demotes* it to a colder tier.
 //!
 //! A caller still reads its own writes. A read on the same connection waits until those writes are *settled*, which
 //! means that this node has applied or abandoned them.
@@ -24,12 +24,12 @@ const MAX_LOOKUP_WAIT: Duration = Duration::from_secs(1);
 /// Once [`LatestAcks`] is larger than this, the connections whose writes are settled are removed.
 const PRUNE_ABOVE_CONNECTIONS: usize = 1_024;
 
-/// When a call with only removals or queued reports is acknowledged.
+/// The earliest point at which a call may be acknowledged.
 #[derive(Copy, Clone)]
 pub(super) enum AckMode {
-    /// After the commit, like all other calls.
+    /// After the commit.
     Commit,
-    /// Once its deltas are queued.
+    /// Once its deltas are queued, if [`GrpcContext::try_submit_early`] accepts them.
     Early { connection: SocketAddr, generation: Generation },
 }
 
@@ -56,12 +56,12 @@ impl AckMode {
 pub(super) type LatestAcks = papaya::HashMap<SocketAddr, EarlyAck>;
 
 impl GrpcContext {
-    /// Queues deltas if they can be acknowledged early. Otherwise hands them back, like `try_send`, and the caller must
-    /// submit them and wait for their commit.
+    /// Queues deltas if they can be acknowledged early. Otherwise hands them back, like `try_send`, and the handler
+    /// must submit them and wait for their commit.
     pub(super) fn try_submit_early(&self, deltas: Vec<Delta>, mode: AckMode) -> Result<(), Vec<Delta>> {
         let AckMode::Early { connection, generation } = mode else { return Err(deltas) };
         let may_be_early = match self.default_ack {
-            // The flag concerns reports. Removals are acknowledged early in both modes.
+            // `--default-ack` concerns only reports. Removals are acknowledged early in both modes.
             DefaultAck::Commit => self.are_removals(&deltas),
             DefaultAck::Queued => is_small_report(&deltas),
         };
@@ -85,8 +85,7 @@ impl GrpcContext {
         }
     }
 
-    /// True if all deltas are evictions, or *demotions* of known entries to a colder tier. At most [`MAX_EARLY_BLOCKS`]
-    /// may be demoted.
+    /// True if all deltas are removals, and demote at most [`MAX_EARLY_BLOCKS`] blocks in total.
     fn are_removals(&self, deltas: &[Delta]) -> bool {
         let mut demoted_blocks = 0;
         let mut scratch = LookupScratch::default();
@@ -126,7 +125,7 @@ impl GrpcContext {
     }
 }
 
-/// True if the loss of these deltas would affect few entries.
+/// True if the deltas affect at most [`MAX_EARLY_BLOCKS`] blocks, and none is from a registered engine.
 fn is_small_report(deltas: &[Delta]) -> bool {
     let mut blocks = 0;
     for delta in deltas {

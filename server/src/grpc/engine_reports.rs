@@ -3,6 +3,8 @@
 //! Each registration of a replica gets a higher *epoch*, and the index ignores reports with another epoch. This module
 //! submits a report, and then derives its result from the replica's epoch in the index. Heartbeats and most empty
 //! reports bypass the Raft log.
+//!
+//! Responses name the current *eviction period*. A full index evicts the prompts of the earliest period first.
 
 use crate::auth::tenants::Right;
 use crate::grpc::GrpcContext;
@@ -134,7 +136,7 @@ impl EngineReporting {
         }
         let id = registration.id.clone();
         let number = registration.number;
-        let former_epoch = self.node.view().epoch(&id);
+        let former_epoch_and_cluster = self.node.view().epoch_and_cluster_id(&id);
         self.node.propose(Command::RegisterEngine(Box::new(registration))).await?;
         // The command returns no result. It has succeeded if the index holds this registration's random number.
         let view = self.node.view();
@@ -144,7 +146,7 @@ impl EngineReporting {
                 period: self.period(),
                 conflict: summary.conflict.unwrap_or_default(),
             }),
-            Some(_) if view.epoch(&id) != former_epoch => {
+            Some(_) if view.epoch_and_cluster_id(&id) != former_epoch_and_cluster => {
                 Err(Status::aborted("another sidecar registered the same replica id at the same time"))
             }
             Some(_) | None => Err(Status::resource_exhausted(
@@ -201,8 +203,8 @@ impl EngineReporting {
         // The stats are shared as a heartbeat instead of being logged.
         let stats = report.update.stats.take();
         if stats.is_some() || report.is_empty() {
-            // The fields that a report lacks keep the values of the last heartbeat. Of the two times, only the
-            // difference is sent, as the delay of the reports.
+            // The fields that a report lacks keep the values of the last heartbeat. The message carries only
+            // `at_us - current_us`, so two zeros mean that the reports have no delay.
             let last = self.node.view().heartbeat(&id).unwrap_or_default();
             let heartbeat = Heartbeat { epoch, at_us: 0, current_us: 0, stats, ..last };
             self.index_live.publish_heartbeat(engines::heartbeat_message(id.clone(), &heartbeat));
@@ -210,7 +212,8 @@ impl EngineReporting {
         if report.is_empty() && !self.needs_report(&id, epoch) {
             return Ok(ReportResult::Accepted);
         }
-        submit_traced(&self.node, vec![Delta::Engine(Box::new(report))], Duration::ZERO).await?;
+        let min_traced_duration = Duration::ZERO;
+        submit_traced(&self.node, vec![Delta::Engine(Box::new(report))], min_traced_duration).await?;
         Ok(match self.epoch_in_this_cluster(&id) {
             Some(current) if current == epoch => ReportResult::Accepted,
             Some(current) if current > epoch => ReportResult::Replaced,
@@ -218,8 +221,8 @@ impl EngineReporting {
         })
     }
 
-    /// True if a report must be logged even without changes. On a node without a leader, the write then fails, and
-    /// the sidecar moves to another node.
+    /// True if a report must be logged even without changes. A node without a leader always asks for one, so that the
+    /// write fails and the sidecar moves to another node.
     fn needs_report(&self, id: &ReplicaId, epoch: u64) -> bool {
         self.health.sample().leader_silence() > MAX_LEADER_SILENCE
             || self.epoch_in_this_cluster(id).is_none()
@@ -229,7 +232,7 @@ impl EngineReporting {
     /// Epoch of a replica, if it was registered in this cluster. After a restore or a recovery, the index may lack
     /// reports, so the sidecar must register again and resend all blocks.
     fn epoch_in_this_cluster(&self, id: &ReplicaId) -> Option<u64> {
-        let (epoch, cluster_id) = self.node.view().epoch(id)?;
+        let (epoch, cluster_id) = self.node.view().epoch_and_cluster_id(id)?;
         (Some(cluster_id) == self.node.cluster_id()).then_some(epoch)
     }
 

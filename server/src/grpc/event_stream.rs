@@ -1,9 +1,9 @@
 //! StreamCacheEvents: sends the changes of the index to a client. A slow client never blocks the node, and is told
 //! that it has missed events.
 //!
-//! A stream of events can begin with a listing of the current entries. Each page of the listing follows the changes up
-//! to its log index. No event is therefore older than the one before it, and a long listing doesn't outlast the changes
-//! that the node retains.
+//! A stream can begin with a *listing* of the current index entries. Before each page of the listing, the stream sends
+//! the changes up to the page's log index. Events therefore stay in order, and a long listing doesn't fall behind the
+//! changes that the node retains.
 
 use crate::grpc::caller::Caller;
 use crate::grpc::drain::stopping_status;
@@ -31,9 +31,9 @@ const LOG_ENTRIES_PER_READ: usize = 64;
 const READ_INTERVAL: Duration = Duration::from_millis(5);
 /// Average time that a client may take for a page of a listing.
 const PAGE_ALLOWANCE: Duration = Duration::from_millis(500);
-/// Time without a log entry after which a stream of events ends, if the node is also this stale.
+/// Staleness of the node above which an idle stream ends. Idle streams also check it at this interval.
 const MAX_STALENESS: Duration = Duration::from_secs(3);
-/// The `log_position` after the last event of any log entry.
+/// A `log_position` numbers the events of one log entry, starting at 1. This value follows all of them.
 const END_OF_LOG_ENTRY: u32 = u32::MAX;
 
 impl GrpcContext {
@@ -51,7 +51,7 @@ impl GrpcContext {
         };
         let cluster_id = format!("{cluster_id:032x}");
         let start = Start::of(&request, &cluster_id);
-        let next = match start {
+        let cursor = match start {
             Start::AfterPosition => {
                 Cursor { log_index: request.after_log_index, events_read: request.after_log_position }
             }
@@ -61,7 +61,7 @@ impl GrpcContext {
         let tenant = request.tenant_id.clone();
         let context = Arc::clone(self);
         let stream =
-            EventStream { request, caller, cluster_id, next, is_listing: false, sender: sender.clone(), context };
+            EventStream { request, caller, cluster_id, cursor, is_listing: false, sender: sender.clone(), context };
         tokio::spawn(serve(open, tenant, sender, stream.run(start)));
         Ok(Response::from_parts(headers, ReceiverStream::new(responses), Extensions::default()))
     }
@@ -85,7 +85,7 @@ enum Start {
     NextEvent,
     /// Resumes after the position in the request.
     AfterPosition,
-    /// Lists the current entries first.
+    /// Lists the current index entries first.
     Listing,
     /// Tells the client that its position is invalid, and continues with the next change.
     MissedEvents,
@@ -95,6 +95,7 @@ impl Start {
     /// A position is valid only in the cluster that issued it. If the request names no cluster, a client that keeps a
     /// copy of the index gets a new listing, because a wrong position would corrupt that copy silently.
     fn of(request: &StreamEventsRequest, cluster_id: &str) -> Self {
+        // Protobuf encodes an absent log index as 0.
         let has_position = request.after_log_index > 0;
         if has_position && request.after_cluster_id == cluster_id {
             Self::AfterPosition
@@ -112,9 +113,9 @@ impl Start {
 
 /// Result of sending events.
 #[derive(Copy, Clone, PartialEq, Eq)]
-enum Sent {
-    All,
-    /// The node no longer has some of the changes. The stream's position is after them.
+enum Delivery {
+    Complete,
+    /// The node no longer has some of the changes. The stream's cursor is after them.
     MissedChanges,
 }
 
@@ -139,7 +140,7 @@ struct EventStream {
     request: StreamEventsRequest,
     caller: Caller,
     cluster_id: String,
-    next: Cursor,
+    cursor: Cursor,
     /// True while a listing is in progress.
     is_listing: bool,
     sender: mpsc::Sender<Result<CacheEvent, Status>>,
@@ -149,17 +150,17 @@ struct EventStream {
 impl EventStream {
     async fn run(mut self, start: Start) -> Result<Infallible, Status> {
         match start {
-            Start::Listing => self.list().await?,
+            Start::Listing => self.send_listing().await?,
             Start::MissedEvents => self.send_missed_events().await?,
             Start::NextEvent | Start::AfterPosition => {}
         }
         let mut applied = self.context.node.watch_applied();
         loop {
-            let last_index = self.wait_for_entry(&mut applied).await?;
+            let last_index = self.wait_for_log_entry(&mut applied).await?;
             match self.send_changes(last_index).await? {
-                Sent::All => tokio::time::sleep(READ_INTERVAL).await,
-                Sent::MissedChanges if self.request.send_initial_entries => self.list().await?,
-                Sent::MissedChanges => self.send_missed_events().await?,
+                Delivery::Complete => tokio::time::sleep(READ_INTERVAL).await,
+                Delivery::MissedChanges if self.request.send_initial_entries => self.send_listing().await?,
+                Delivery::MissedChanges => self.send_missed_events().await?,
             }
         }
     }
@@ -170,9 +171,9 @@ impl EventStream {
 
     /// Waits until the stream's next log entry is applied, and returns the applied index. Fails on a stale node,
     /// because the client can't tell its silence from a cluster without changes.
-    async fn wait_for_entry(&self, applied: &mut watch::Receiver<u64>) -> Result<u64, Status> {
+    async fn wait_for_log_entry(&self, applied: &mut watch::Receiver<u64>) -> Result<u64, Status> {
         loop {
-            match timeout(MAX_STALENESS, applied.wait_for(|index| *index >= self.next.log_index)).await {
+            match timeout(MAX_STALENESS, applied.wait_for(|index| *index >= self.cursor.log_index)).await {
                 Ok(Ok(index)) => return Ok(*index),
                 Ok(Err(_closed)) => return Err(stopping_status()),
                 Err(_elapsed) => {}
@@ -186,11 +187,11 @@ impl EventStream {
     }
 
     /// Sends a complete listing between its markers. Starts over if the client misses changes meanwhile.
-    async fn list(&mut self) -> Result<(), Status> {
+    async fn send_listing(&mut self) -> Result<(), Status> {
         self.is_listing = true;
         loop {
             send(&self.sender, CacheEvent { listing_started: true, ..CacheEvent::default() }).await?;
-            if self.send_pages().await? == Sent::All {
+            if self.send_pages().await? == Delivery::Complete {
                 break;
             }
         }
@@ -198,11 +199,11 @@ impl EventStream {
         send(&self.sender, CacheEvent { listing_finished: true, ..self.bookmark() }).await
     }
 
-    /// Waits for a slot, and sends the pages of a listing.
-    async fn send_pages(&mut self) -> Result<Sent, Status> {
+    /// Sends the pages of a listing, once the limit on concurrent listings allows it.
+    async fn send_pages(&mut self) -> Result<Delivery, Status> {
         let context = Arc::clone(&self.context);
         let _slot = context.listing_slots.acquire(self.caller).await;
-        self.next = Cursor::after(context.node.applied_index());
+        self.cursor = Cursor::after(context.node.applied_index());
         let tenant = self.request.tenant_id.clone();
         let model = self.request.model_id.clone();
         let mut rest = Some(Listing::new(EntryFilter { tenant, model, ..EntryFilter::default() }));
@@ -211,54 +212,54 @@ impl EventStream {
         while let Some(listing) = rest {
             let page = context.node.list(listing).await.map_err(|_| stopping_status())?;
             let began = Instant::now();
-            let Ok(sent) = timeout(allowance, self.send_page(&page)).await else {
+            let Ok(delivery) = timeout(allowance, self.send_page(&page)).await else {
                 return Err(Status::resource_exhausted("you read the listing too slowly"));
             };
             allowance = allowance.saturating_sub(began.elapsed()) + PAGE_ALLOWANCE;
             allowance = allowance.min(context.limits.listing_page_timeout);
-            if sent? == Sent::MissedChanges {
-                return Ok(Sent::MissedChanges);
+            if delivery? == Delivery::MissedChanges {
+                return Ok(Delivery::MissedChanges);
             }
             rest = page.rest;
         }
-        Ok(Sent::All)
+        Ok(Delivery::Complete)
     }
 
-    /// Sends the changes up to the log index of a page, and then its entries.
-    async fn send_page(&mut self, page: &ListingPage) -> Result<Sent, Status> {
-        let sent = self.send_changes(page.log_index).await?;
-        if sent == Sent::All {
+    /// Sends the changes up to the log index of a page, and then its index entries.
+    async fn send_page(&mut self, page: &ListingPage) -> Result<Delivery, Status> {
+        let delivery = self.send_changes(page.log_index).await?;
+        if delivery == Delivery::Complete {
             for entry in page.entries() {
                 send(&self.sender, listed_event(entry)).await?;
             }
         }
-        Ok(sent)
+        Ok(delivery)
     }
 
     /// Sends the changes up to and including a log index that is applied.
-    async fn send_changes(&mut self, last_index: u64) -> Result<Sent, Status> {
-        while self.next.log_index <= last_index {
-            let mut read = self.context.node.changes_since(self.next.log_index, LOG_ENTRIES_PER_READ);
-            if let Some(index) = read.missing_until {
-                self.next = Cursor::after(index);
+    async fn send_changes(&mut self, last_index: u64) -> Result<Delivery, Status> {
+        while self.cursor.log_index <= last_index {
+            let mut batch = self.context.node.changes_since(self.cursor.log_index, LOG_ENTRIES_PER_READ);
+            if let Some(index) = batch.missing_until {
+                self.cursor = Cursor::after(index);
                 self.context.metrics.connections.events_missed.fetch_add(1, Relaxed);
-                return Ok(Sent::MissedChanges);
+                return Ok(Delivery::MissedChanges);
             }
-            read.entries.retain(|entry| entry.index <= last_index);
-            for entry in &read.entries {
-                self.send_entry(entry).await?;
+            batch.entries.retain(|entry| entry.index <= last_index);
+            for entry in &batch.entries {
+                self.send_log_entry(entry).await?;
             }
             // After a short read, the remaining log entries up to `last_index` have no changes.
-            if read.entries.len() < LOG_ENTRIES_PER_READ {
-                self.next = Cursor::after(last_index);
+            if batch.entries.len() < LOG_ENTRIES_PER_READ {
+                self.cursor = Cursor::after(last_index);
             }
         }
-        Ok(Sent::All)
+        Ok(Delivery::Complete)
     }
 
     /// Sends the events of a log entry that this stream wants.
-    async fn send_entry(&mut self, entry: &EntryChanges) -> Result<(), Status> {
-        let already_read = if entry.index == self.next.log_index { self.next.events_read } else { 0 };
+    async fn send_log_entry(&mut self, entry: &EntryChanges) -> Result<(), Status> {
+        let already_read = if entry.index == self.cursor.log_index { self.cursor.events_read } else { 0 };
         for (position, change) in (1..).zip(entry.sorted()) {
             if position > already_read && self.is_wanted(change) {
                 let mut event = change_event(change);
@@ -269,13 +270,13 @@ impl EventStream {
                 send(&self.sender, event).await?;
             }
         }
-        self.next = Cursor::after(entry.index);
+        self.cursor = Cursor::after(entry.index);
         Ok(())
     }
 
     /// Returns an event that has only a position: the end of the last log entry that the stream has read.
     fn bookmark(&self) -> CacheEvent {
-        self.with_position(self.next.log_index - 1, END_OF_LOG_ENTRY, CacheEvent::default())
+        self.with_position(self.cursor.log_index - 1, END_OF_LOG_ENTRY, CacheEvent::default())
     }
 
     /// Gives an event a position in the log of this cluster.

@@ -5,6 +5,8 @@
 //!
 //! A large message is converted in parts, one batch each, so that it never takes more memory than that limit, whatever
 //! it expands to.
+//!
+//! A stream ends early if the node stops or [drains](super::drain) its connection.
 
 use crate::auth::CallerToken;
 use crate::auth::tenants::Right;
@@ -32,6 +34,8 @@ const FULL_BATCH_BYTES: usize = 256 << 10;
 const FULL_BATCH_DELTAS: usize = 1_024;
 /// After the first batch of a stream, only batches that take at least this long are traced.
 const SLOW_BATCH: Duration = Duration::from_millis(100);
+/// A trace threshold that every commit reaches.
+const TRACE_ALWAYS: Duration = Duration::ZERO;
 
 fn accepted(warning: Option<String>) -> Ack {
     Ack { accepted: true, reason_code: String::new(), warning: warning.unwrap_or_default() }
@@ -67,7 +71,7 @@ impl GrpcContext {
         let outcome = loop {
             let mut batch = Batch::default();
             let state = tokio::select! {
-                // Reading comes last, so that no batch follows a failed commit, a shutdown or a drain.
+                // Reading comes last, so that no batch is submitted once the stream has to end.
                 biased;
                 Some(committed) = pipeline.next_commit() => {
                     committed?;
@@ -94,7 +98,8 @@ impl GrpcContext {
         outcome.map(|()| accepted(reader.warnings.finish(&self.node)))
     }
 
-    /// Counts a batch of an open stream as a successful call, since the stream may stay open for days.
+    /// Counts a batch of an open stream as a successful call, since the stream may stay open for days. The last
+    /// batches are covered by the result of the call itself.
     fn count_accepted_batch(&self) {
         self.metrics.results.count(Kind::Report, CallResult::Ok);
     }
@@ -111,7 +116,8 @@ impl GrpcContext {
         if let Some(event) = event {
             yield_for_cancellation().await;
             if let Err(deltas) = self.try_submit_early(vec![Delta::Event(event)], mode) {
-                submit_traced(&self.node, deltas, Duration::ZERO).await?;
+                // The event can't be acknowledged early, so wait for its commit.
+                submit_traced(&self.node, deltas, TRACE_ALWAYS).await?;
             }
         }
         Ok(accepted(None))
@@ -124,8 +130,7 @@ struct Pipeline<'a> {
     mode: AckMode,
     /// The pending commits. Each returns the size of its batch.
     in_flight: FuturesOrdered<BoxFuture<'static, Result<usize, SubmitError>>>,
-    /// Total size of the batches in flight.
-    unacked_bytes: usize,
+    in_flight_bytes: usize,
     /// Minimum duration of a commit that is traced.
     trace_threshold: Duration,
 }
@@ -140,11 +145,11 @@ enum Submission {
 
 impl<'a> Pipeline<'a> {
     fn new(context: &'a GrpcContext, mode: AckMode) -> Self {
-        Self { context, mode, in_flight: FuturesOrdered::new(), unacked_bytes: 0, trace_threshold: Duration::ZERO }
+        Self { context, mode, in_flight: FuturesOrdered::new(), in_flight_bytes: 0, trace_threshold: TRACE_ALWAYS }
     }
 
     fn has_room(&self) -> bool {
-        self.unacked_bytes < self.context.limits.max_unacked_bytes
+        self.in_flight_bytes < self.context.limits.max_unacked_bytes
     }
 
     async fn submit(&mut self, Batch { deltas, bytes }: Batch) -> Submission {
@@ -152,10 +157,11 @@ impl<'a> Pipeline<'a> {
             return Submission::Empty;
         }
         yield_for_cancellation().await;
+        // Deltas that can't be acknowledged early are handed back.
         let Err(deltas) = self.context.try_submit_early(deltas, self.mode) else { return Submission::AckedEarly };
         let commit = submit_traced(&self.context.node, deltas, self.trace_threshold);
         self.in_flight.push_back(commit.map_ok(move |_log_index| bytes).boxed());
-        self.unacked_bytes += bytes;
+        self.in_flight_bytes += bytes;
         self.trace_threshold = SLOW_BATCH;
         Submission::InFlight
     }
@@ -163,7 +169,10 @@ impl<'a> Pipeline<'a> {
     /// Waits for the commit of the oldest batch; `None` if no batch is in flight. Cancel safe.
     async fn next_commit(&mut self) -> Option<Result<(), SubmitError>> {
         let committed = self.in_flight.next().await?;
-        Some(committed.map(|bytes| self.unacked_bytes -= bytes))
+        if let Ok(bytes) = &committed {
+            self.in_flight_bytes -= *bytes;
+        }
+        Some(committed.map(drop))
     }
 }
 

@@ -36,6 +36,7 @@ struct StreamTable {
 pub(super) struct IngestStream {
     caller: Caller,
     activity: Mutex<Activity>,
+    /// Cancelled when a new stream takes the place of this one.
     replaced: CancellationToken,
 }
 
@@ -49,7 +50,7 @@ enum Activity {
 }
 
 /// Counts a stream as open until dropped.
-pub(super) struct OpenStream {
+pub(super) struct IngestStreamGuard {
     streams: Arc<IngestStreams>,
     id: u64,
     pub(super) stream: Arc<IngestStream>,
@@ -61,11 +62,11 @@ impl IngestStreams {
     }
 
     /// Opens a stream. Returns `None` if the limit is reached, and no stream can be replaced.
-    pub(super) fn open(self: &Arc<Self>, caller: Caller) -> Option<OpenStream> {
+    pub(super) fn open(self: &Arc<Self>, caller: Caller) -> Option<IngestStreamGuard> {
         let mut table = self.table.lock();
         if table.streams.len() >= self.limit {
-            let replaced = table.replaceable(&caller)?;
-            if let Some(stream) = table.remove(replaced) {
+            let replaced_id = table.stream_to_replace(&caller)?;
+            if let Some(stream) = table.remove(replaced_id) {
                 stream.replaced.cancel();
             }
         }
@@ -75,7 +76,7 @@ impl IngestStreams {
         let stream = Arc::new(IngestStream { caller, activity, replaced: CancellationToken::new() });
         table.by_caller.add(&caller, 1);
         table.streams.insert(id, stream.clone());
-        Some(OpenStream { streams: self.clone(), id, stream })
+        Some(IngestStreamGuard { streams: self.clone(), id, stream })
     }
 }
 
@@ -88,12 +89,12 @@ impl StreamTable {
 
     /// Returns the id of the stream that has been idle the longest, among those of the caller with the most streams.
     /// Returns `None` if replacing it would leave `newcomer` with more streams than that caller.
-    fn replaceable(&self, newcomer: &Caller) -> Option<u64> {
-        let (&largest, count) = self.by_caller.largest()?;
-        if count <= self.by_caller.held_by(newcomer) + 1 {
+    fn stream_to_replace(&self, newcomer: &Caller) -> Option<u64> {
+        let (&top_caller, top_count) = self.by_caller.largest()?;
+        if top_count <= self.by_caller.held_by(newcomer) + 1 {
             return None;
         }
-        let streams = self.streams.iter().filter(|(_, stream)| stream.caller == largest);
+        let streams = self.streams.iter().filter(|(_, stream)| stream.caller == top_caller);
         streams.min_by_key(|(_, stream)| stream.activity()).map(|(id, _)| *id)
     }
 }
@@ -131,7 +132,7 @@ impl IngestStream {
     }
 }
 
-impl OpenStream {
+impl IngestStreamGuard {
     /// Waits until the node must end the stream. Returns the response for its client.
     pub(super) async fn ended_by_node(&self) -> Response<Body> {
         tokio::select! {
@@ -156,7 +157,7 @@ impl OpenStream {
     }
 }
 
-impl Drop for OpenStream {
+impl Drop for IngestStreamGuard {
     fn drop(&mut self) {
         self.streams.table.lock().remove(self.id);
     }

@@ -27,7 +27,7 @@ pub(super) struct AccessCounts {
 struct Buffer {
     accesses: Vec<EntryAccesses>,
     /// Number of hashes in `accesses`.
-    hashes: usize,
+    hash_count: usize,
 }
 
 impl AccessCounts {
@@ -37,9 +37,9 @@ impl AccessCounts {
             return;
         }
         let Some(mut buffer) = self.buffer.try_lock() else { return };
-        let hashes: usize = accesses.iter().map(|entry_accesses| entry_accesses.hashes.len()).sum();
-        if buffer.hashes + hashes <= MAX_BUFFERED_HASHES {
-            buffer.hashes += hashes;
+        let hash_count: usize = accesses.iter().map(|entry_accesses| entry_accesses.hashes.len()).sum();
+        if buffer.hash_count + hash_count <= MAX_BUFFERED_HASHES {
+            buffer.hash_count += hash_count;
             buffer.accesses.extend(accesses);
         }
     }
@@ -50,7 +50,7 @@ impl AccessCounts {
         let mut ticks = tokio::time::interval(FLUSH_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         while stopping.run_until_cancelled(ticks.tick()).await.is_some() {
-            for command in commands(self.take()) {
+            for command in pack_commands(self.take()) {
                 if let Err(error) = node.propose(command).await {
                     tracing::debug!(%error, "LFU access counts were dropped");
                 }
@@ -64,7 +64,7 @@ impl AccessCounts {
     }
 }
 
-/// The names that identify an entry, apart from its hash.
+/// The replica and the scope that hold an entry. Together with a hash, they identify the entry.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Holder {
     tenant: String,
@@ -98,7 +98,7 @@ fn merge(accesses: Vec<EntryAccesses>) -> BTreeMap<Holder, CountsByHash> {
 }
 
 /// Packs the counts into as few commands as possible.
-fn commands(accesses: Vec<EntryAccesses>) -> Vec<Command> {
+fn pack_commands(accesses: Vec<EntryAccesses>) -> Vec<Command> {
     let mut commands = Vec::new();
     let mut pending = Vec::new();
     let mut room = MAX_HASHES_PER_COMMAND;
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn merges_counts_of_the_same_entry() {
-        let commands = commands(vec![
+        let commands = pack_commands(vec![
             entry_accesses("b", &["x"]),
             entry_accesses("a", &["x", "yy"]),
             entry_accesses("a", &["yy"]),
@@ -159,15 +159,21 @@ mod tests {
         assert_eq!(commands.len(), 1);
         let expected = [("a", "x", 1), ("a", "yy", 2), ("b", "x", 1)].map(|(r, h, n)| (r.into(), h.into(), n));
         assert_eq!(flatten(&commands), expected);
-        assert!(super::commands(Vec::new()).is_empty());
+        assert!(pack_commands(Vec::new()).is_empty());
     }
 
     #[test]
-    fn limits_the_size_of_commands_and_of_the_buffer() {
+    fn limits_the_size_of_commands() {
         let hashes: Vec<String> = (0..MAX_HASHES_PER_COMMAND + 1).map(|i| format!("{i:08}")).collect();
         let hashes: Vec<&str> = hashes.iter().map(String::as_str).collect();
-        let split = commands(vec![entry_accesses("a", &hashes), entry_accesses("b", &["x"])]);
-        assert_eq!((split.len(), flatten(&split).len()), (2, MAX_HASHES_PER_COMMAND + 2));
+        let split = pack_commands(vec![entry_accesses("a", &hashes), entry_accesses("b", &["x"])]);
+        assert_eq!(split.len(), 2);
+        assert_eq!(flatten(&split).len(), MAX_HASHES_PER_COMMAND + 2);
+    }
+
+    #[test]
+    fn limits_the_size_of_the_buffer() {
+        let hashes = vec!["x"; MAX_HASHES_PER_COMMAND + 1];
         let counts = AccessCounts::default();
         for _ in 0..10 {
             counts.record(vec![entry_accesses("a", &hashes)]);

@@ -1,6 +1,6 @@
 //! Layer that checks the tenant token, and limits concurrent calls, their duration and their bytes. Calls without a
-//! valid token or above a limit are rejected before their body is read; none are queued. LookupRoute fails open: a
-//! lookup that is rejected or too slow gets a normal response with reason TIMEOUT. Health and reflection calls need no
+//! valid token or above a limit are refused before their body is read; none are queued. LookupRoute fails open: a
+//! lookup that is refused or too slow gets a normal response with reason TIMEOUT. Health and reflection calls need no
 //! token, and are charged to their connection.
 
 use crate::auth::CallerToken;
@@ -12,7 +12,7 @@ use crate::grpc::call_slots::Slot;
 use crate::grpc::caller::Caller;
 use crate::grpc::deadline::HeadersArrived;
 use crate::grpc::drain::Generation;
-use crate::grpc::ingest_streams::OpenStream;
+use crate::grpc::ingest_streams::IngestStreamGuard;
 use crate::grpc::method::Method;
 use crate::grpc::request_body::{CountedBody, read_ahead};
 use crate::grpc::response_body::ChargedBody;
@@ -39,7 +39,7 @@ type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 pub(super) struct LoadShedding<S> {
     pub(super) inner: S,
     pub(super) context: Arc<GrpcContext>,
-    /// The generation of the connections that this instance serves.
+    /// Identifies the connections of this instance, which were accepted between the same two [drains](super::drain).
     pub(super) generation: Generation,
 }
 
@@ -49,7 +49,7 @@ struct Admission {
     caller: Caller,
     slot: Slot,
     /// Set for ReportCacheState.
-    ingest_stream: Option<OpenStream>,
+    ingest_stream: Option<IngestStreamGuard>,
 }
 
 impl<S> Service<Request<Body>> for LoadShedding<S>
@@ -96,17 +96,18 @@ where
         self.context.detect_stub(request.headers());
         let request = self.prepare_request(request, &admission);
         let handler = self.inner.call(request);
-        let Admission { method, slot, ingest_stream, .. } = admission;
         let span = record.span.clone();
+        let Admission { method, slot, ingest_stream, .. } = admission;
         let call: ResponseFuture = Box::pin(async move {
             let context = &record.context;
             let response = match ingest_stream {
-                Some(open) => tokio::select! {
+                // An ingest stream has no time limit. The node ends it when it is idle or replaced.
+                Some(guard) => tokio::select! {
                     response = handler => response?,
-                    response = open.ended_by_node() => response,
+                    response = guard.ended_by_node() => response,
                 },
                 None => match tokio::time::timeout(context.limits.call_timeout, handler).await {
-                    Ok(response) => context.finish_response(method.kind(), response?),
+                    Ok(response) => context.rewrite_response(method.kind(), response?),
                     Err(_elapsed) => context.timeout_response(method.kind()),
                 },
             };
@@ -129,9 +130,9 @@ where
         if request.headers().contains_key("grpc-timeout") {
             request.extensions_mut().insert(HeadersArrived(Instant::now()));
         }
-        let held = RequestBytes::new(self.context.call_bytes.clone(), admission.caller);
-        let stream = admission.ingest_stream.as_ref().map(|open| open.stream.clone());
-        request.map(|body| CountedBody::new(body, held, stream))
+        let charge = RequestBytes::new(self.context.call_bytes.clone(), admission.caller);
+        let stream = admission.ingest_stream.as_ref().map(|guard| guard.stream.clone());
+        request.map(|body| CountedBody::new(body, charge, stream))
     }
 }
 
@@ -144,7 +145,7 @@ impl GrpcContext {
         let token = self.tenants.authenticate(request.headers())?;
         if let Some(connection) = request.extensions().get::<ConnectionSlot>() {
             // All connections without a token are charged to one caller.
-            connection.charge_to(token.fingerprint().unwrap_or_default());
+            connection.authorize_as(token.fingerprint().unwrap_or_default());
         }
         if token != CallerToken::ANONYMOUS {
             request.extensions_mut().insert(token);
@@ -162,8 +163,9 @@ impl GrpcContext {
         Some(Admission { method, caller, slot, ingest_stream })
     }
 
-    /// Puts the encoded answer into a response, if there is one. A lookup above the byte budget becomes a TIMEOUT.
-    fn finish_response(&self, kind: CallKind, mut response: Response<Body>) -> Response<Body> {
+    /// Replaces the body of a response if its handler has attached an [`EncodedAnswer`]. Turns the error of a lookup
+    /// that exceeds the [byte budget](super::call_bytes) into a TIMEOUT answer.
+    fn rewrite_response(&self, kind: CallKind, mut response: Response<Body>) -> Response<Body> {
         if let Some(answer) = response.extensions_mut().remove::<EncodedAnswer>() {
             return response.map(|_| answer.into_body());
         }
@@ -187,6 +189,7 @@ impl GrpcContext {
     /// Counts and answers a call that wasn't admitted.
     fn shed_response(&self, kind: CallKind, caller: Caller) -> Response<Body> {
         self.metrics.connections.count_shed(kind);
+        // A TIMEOUT answer has a body, which takes memory until the caller reads it, so it needs a slot too.
         if kind == CallKind::Lookup
             && let Some(slot) = self.call_slots.take_for_refusal(caller)
         {

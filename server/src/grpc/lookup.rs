@@ -32,7 +32,7 @@ const HEADER_CAPACITY: usize = 8;
 #[derive(Copy, Clone)]
 pub(super) struct LookupOptions {
     pub(super) timer: LookupTimer,
-    /// The request's limit on the replicas in the response.
+    /// The request's limit on the replicas in the response. As in the API, 0 means no limit.
     pub(super) max_replicas: u32,
     /// True for an operator's test call, which isn't recorded anywhere.
     pub(super) is_dry_run: bool,
@@ -42,16 +42,17 @@ impl GrpcContext {
     /// Decodes a long message. The thread answers other calls between its parts.
     ///
     /// # Errors
-    /// INVALID_ARGUMENT for an invalid message; RESOURCE_EXHAUSTED if the caller already holds too much.
+    /// INVALID_ARGUMENT for an invalid message; RESOURCE_EXHAUSTED if the caller has used up its share of the
+    /// [byte budget](super::call_bytes).
     pub(super) async fn decode_lookup(
         &self,
         mut decoder: LookupDecoder,
         caller: Caller,
     ) -> Result<LookupRouteRequest, Status> {
-        // Charged like an answer, because a message that is being decoded can't be evicted either.
-        let _held = AnswerBytes::new(self.call_bytes.clone(), caller, decoder.remaining_bytes())?;
+        // The byte budget can reclaim only requests that are still arriving, so this one is charged like an answer.
+        let _charge = AnswerBytes::new(self.call_bytes.clone(), caller, decoder.remaining_bytes())?;
         // Can't fail: the semaphore is never closed.
-        let _permit = self.long_lookups.acquire().await;
+        let _permit = self.long_lookup_permits.acquire().await;
         loop {
             if let Some(message) = decoder.decode_part().map_err(decode_failed)? {
                 return Ok(message);
@@ -67,9 +68,9 @@ impl GrpcContext {
         options: LookupOptions,
     ) -> (LookupRouteResponse, HeaderMap) {
         let view = self.node.view();
-        // The headers come first: the answer may lack a log entry that is applied during the lookup.
-        let headers = self.staleness_headers(view.status().applied_index);
-        let response = self.query_index(&view, request, options).unwrap_or_else(|gate| {
+        // Read before the lookup, so that the headers never claim a log entry that the answer lacks.
+        let headers = self.lookup_headers(view.status().applied_index);
+        let response = self.answer_and_record(&view, request, options).unwrap_or_else(|gate| {
             let latency_us = self.record_outcome(&view, request.model, LookupOutcome::refused_by(gate), options);
             let max_replicas = options.max_replicas;
             LookupReply { answer: Err(gate.reason()), adapter: request.adapter, latency_us, max_replicas }.message()
@@ -80,8 +81,9 @@ impl GrpcContext {
         (response, headers)
     }
 
-    /// Returns the answer of the index, or the *gate*: the check that has refused the lookup.
-    fn query_index<B: AsRef<[u8]>>(
+    /// Returns the answer of the index, and records it in the metrics and the access counts. Fails with the *gate*, the
+    /// check that has refused the lookup, and then records nothing.
+    fn answer_and_record<B: AsRef<[u8]>>(
         &self,
         view: &View,
         request: &LookupRequest<'_, B>,
@@ -97,7 +99,7 @@ impl GrpcContext {
         }
         let now_us = self.node.now_us();
         SCRATCH.with_borrow_mut(|scratch| {
-            view.with_answer_unless(request, now_us, &self.rank, scratch, &is_late, |answer| {
+            view.with_answer(request, now_us, &self.rank, scratch, &is_late, |answer| {
                 // An interrupted lookup has an incomplete answer.
                 if is_late() {
                     return Err(Gate::Timeout);
@@ -145,11 +147,11 @@ impl GrpcContext {
         let view = self.node.view();
         self.metrics.lookups.record(None, LookupOutcome::refused_by(Gate::Timeout), Duration::ZERO);
         let reply = LookupReply { answer: Err(Reason::Timeout), adapter: "", latency_us: 0, max_replicas: 0 };
-        (reply.message(), self.staleness_headers(view.status().applied_index))
+        (reply.message(), self.lookup_headers(view.status().applied_index))
     }
 
     /// Returns the headers with the cluster id, the applied log index and the staleness of this node.
-    fn staleness_headers(&self, applied_index: u64) -> HeaderMap {
+    fn lookup_headers(&self, applied_index: u64) -> HeaderMap {
         let sample = self.health.sample();
         let mut headers = HeaderMap::with_capacity(HEADER_CAPACITY);
         headers.insert(CLUSTER, sample.cluster.clone());

@@ -20,7 +20,7 @@ const DEFAULT_NAME_PREFIX: &str = "inferencecache_";
 
 impl GrpcContext {
     /// Starts a stream of metrics.
-    pub(super) fn metric_values(
+    pub(super) fn start_metric_stream(
         self: &Arc<Self>,
         request: StreamMetricsRequest,
         caller: Caller,
@@ -31,8 +31,8 @@ impl GrpcContext {
             0 => DEFAULT_INTERVAL,
             ms => Duration::from_millis(ms.into()).max(MIN_INTERVAL),
         };
-        let stream = send_metrics(Arc::clone(self), request.names, interval, sender.clone());
-        tokio::spawn(serve(open, ALL_TENANTS.to_owned(), sender, stream));
+        let producer = send_metrics(Arc::clone(self), request.names, interval, sender.clone());
+        tokio::spawn(serve(open, ALL_TENANTS.to_owned(), sender, producer));
         Ok(ReceiverStream::new(responses))
     }
 }

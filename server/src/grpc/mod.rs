@@ -63,7 +63,7 @@ use prometheus_client::registry::Registry;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use streams::OpenStreams;
+use streams::ResponseStreams;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -105,16 +105,16 @@ pub struct GrpcContext {
     call_slots: CallSlots,
     shared_answers: SharedAnswers,
     drains: Drains,
-    /// True if a client that benefits from a [`rebalance`] has called since the last one.
+    /// True if a *stub*, a client that uses a library of the gRPC project, has called since the last [`rebalance`].
     has_stubs: AtomicBool,
     default_ack: DefaultAck,
     latest_acks: LatestAcks,
     /// Enforces [`MAX_LONG_LOOKUPS`].
-    long_lookups: Semaphore,
+    long_lookup_permits: Semaphore,
     /// The streams of reports from producers.
     ingest_streams: Arc<IngestStreams>,
     /// The streams of events and metrics to clients.
-    open_streams: OpenStreams,
+    response_streams: ResponseStreams,
     listing_slots: ListingSlots,
     samples: MetricSamples,
     /// Value of [`ADDRESSES_HEADER`].
@@ -122,13 +122,13 @@ pub struct GrpcContext {
     rank: RankConfig,
     limits: FixedLimits,
     max_message_bytes: usize,
-    /// Cancelled when the node accepts no more reports. The port serves until the `closing` of [`serve`].
+    /// Cancelled when the node accepts no more reports. Lookups are answered until the port closes.
     stopping: CancellationToken,
 }
 
 /// Parts of a node that the gRPC server uses.
 pub struct GrpcParts {
-    /// The extension of the node, if it has one.
+    /// The [extension](crate::extension) of the node, such as the router.
     pub extension: Option<Arc<dyn Extension>>,
     /// Tokenizes the texts of lookups, and has the threads that render templates.
     pub tokenizers: Arc<Tokenizers>,
@@ -156,13 +156,13 @@ impl GrpcContext {
             has_stubs: AtomicBool::default(),
             default_ack: settings.default_ack,
             latest_acks: LatestAcks::new(),
-            long_lookups: Semaphore::new(MAX_LONG_LOOKUPS),
+            long_lookup_permits: Semaphore::new(MAX_LONG_LOOKUPS),
             ingest_streams: IngestStreams::new(
                 config.limits.max_ingest_streams,
                 config.limits.ingest_idle_timeout,
                 metrics.clone(),
             ),
-            open_streams: OpenStreams::default(),
+            response_streams: ResponseStreams::default(),
             listing_slots: ListingSlots::default(),
             samples: MetricSamples::new(registry),
             addresses,
@@ -181,7 +181,7 @@ impl GrpcContext {
         })
     }
 
-    /// Adds the headers by which a command finds and recognizes the node's other ports. GetCacheState sends them also
+    /// Adds the headers by which the CLI finds and recognizes the node's other ports. GetCacheState sends them also
     /// when it refuses a token, because operators have no tenant, and each port checks its own credentials.
     fn add_discovery_headers(&self, headers: &mut MetadataMap) {
         if let Ok(addresses) = self.addresses.parse() {
@@ -201,31 +201,28 @@ pub async fn serve(
     context: Arc<GrpcContext>,
     listener: Listener,
     tls: Option<PortTls>,
-    connections: ConnectionLimiter,
+    limiter: ConnectionLimiter,
     closing: CancellationToken,
 ) -> Result<(), ServeError> {
     let (health, update_health) = health::service(context.health.clone()).await;
     let threads = PortRuntime::start_per_core("grpc")?;
     let runtimes: Vec<_> = threads.iter().map(PortRuntime::handle).cloned().collect();
-    let incoming = tls::incoming_balanced(listener, tls, connections, &runtimes)?;
+    let incoming = tls::incoming_balanced(listener, tls, limiter, &runtimes)?;
     let mut servers = JoinSet::new();
     for (incoming, runtime) in incoming.into_iter().zip(&runtimes) {
         servers.spawn_on(serve_runtime(context.clone(), health.clone(), incoming, closing.clone()), runtime);
     }
-    // Never completes, because `rebalance` doesn't. The tasks are dropped when the servers have ended.
-    let background = async {
-        let count_accesses = context.access_counts.run(context.node.clone(), context.stopping.clone());
-        tokio::join!(
-            update_health,
-            count_accesses,
-            context.drains.run(context.health.readiness()),
-            context.rebalance()
-        );
-    };
     tokio::select! {
         served = join_servers(&mut servers) => served,
-        () = background => Ok(()),
+        () = run_background_tasks(&context, update_health) => Ok(()),
     }
+}
+
+/// Runs the tasks that all servers share. Never returns, because `rebalance` doesn't.
+async fn run_background_tasks(context: &GrpcContext, update_health: impl Future<Output = ()>) {
+    let count_accesses = context.access_counts.run(context.node.clone(), context.stopping.clone());
+    let drain_while_unready = context.drains.run(context.health.readiness());
+    tokio::join!(update_health, count_accesses, drain_while_unready, context.rebalance());
 }
 
 /// Serves the connections of one runtime. tonic can send GOAWAY only on all connections of a server, so each
@@ -239,9 +236,9 @@ async fn serve_runtime(
     let mut drains = context.drains.subscribe();
     let mut servers = JoinSet::new();
     loop {
-        let (to_server, connections) = mpsc::channel(1);
+        let (to_server, from_port) = mpsc::channel(1);
         let generation = *drains.borrow_and_update();
-        let connections = Incoming::new(connections);
+        let connections = Incoming::new(from_port);
         servers.spawn(serve_connections(context.clone(), generation, health.clone(), connections, closing.clone()));
         tokio::select! {
             () = pass_connections(&mut incoming, &to_server) => break,

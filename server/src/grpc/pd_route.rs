@@ -1,5 +1,6 @@
-//! LookupPDRoute: the engines for a request where prefill and decode are separate. Without an extension, the choice
-//! uses the index and the load that registered engines report.
+//! LookupPDRoute: chooses an engine for the *prefill*, which computes the prompt, and one for the *decode*, which
+//! generates the output. Unless an [extension](crate::extension) chooses, the choice uses the index and the load that
+//! registered engines report.
 
 use crate::config::limits::MAX_TOKEN_IDS;
 use crate::grpc::GrpcContext;
@@ -15,9 +16,9 @@ use std::sync::Arc;
 
 /// A separate prefill is worth the transfer of its result if at least this many tokens are uncached.
 const MIN_PREFILL_TOKENS: u32 = 512;
-/// Maximum number of combinations of hash scheme and block size that are looked up for one request. The engines of a
-/// model normally share one.
-const MAX_SCHEMES: usize = 4;
+/// Maximum number of *block formats*, pairs of hash scheme and block size, that are looked up for one request. The
+/// engines of a model normally share one.
+const MAX_BLOCK_FORMATS: usize = 4;
 
 /// A registered engine that can serve the request.
 #[derive(Debug, Default)]
@@ -27,7 +28,7 @@ struct Candidate {
     endpoint: String,
     /// The registration, without its address, version and adapters.
     info: EngineInfo,
-    /// Leading tokens of the prompt that the engine has cached.
+    /// Leading tokens of the prompt that the engine has cached. Set by [`fill_cached_tokens`].
     cached_tokens: u32,
     /// Running and waiting requests.
     requests: f64,
@@ -51,8 +52,8 @@ impl Candidate {
         prompt_tokens.saturating_sub(self.cached_tokens)
     }
 
-    /// Tokens that the engine computes before the first token, if its other requests are like this one. One token is
-    /// added, so that the load still matters for a fully cached prompt.
+    /// Estimates the work before the first output token, assuming that each of the engine's requests has as many
+    /// uncached tokens as this one. One token is added, so that the load still matters for a fully cached prompt.
     fn prefill_cost(&self, prompt_tokens: u32) -> f64 {
         (f64::from(self.uncached_tokens(prompt_tokens)) + 1.0) * (self.requests + 1.0)
     }
@@ -74,13 +75,13 @@ impl GrpcContext {
         let view = self.node.view();
         let mut candidates = candidates(&view, &request);
         for Candidate { info, .. } in &mut candidates {
-            // An engine may register before it knows its block size.
+            // An engine that doesn't know its block size yet registers with 0.
             if info.block_tokens == 0 {
                 info.block_tokens =
                     view.block_size(&request.tenant_id, &request.model_id, &info.scheme, &self.rank).tokens;
             }
         }
-        add_cached_tokens(&mut candidates, &view, &request, self.node.now_us());
+        fill_cached_tokens(&mut candidates, &view, &request, self.node.now_us());
         // Breaks ties at random.
         candidates.shuffle(&mut rand::rng());
         let Some(Choice { prefill, decode }) = choose(&candidates, prompt_tokens(&request)) else {
@@ -177,13 +178,13 @@ fn drained_engines(view: &View, tenant: &str) -> BTreeSet<String> {
 
 /// Looks up how much of the prompt each candidate has cached. A request without token ids has only the hash of its
 /// whole prefix, which is cached entirely or not at all.
-fn add_cached_tokens(candidates: &mut [Candidate], view: &View, request: &LookupPdRouteRequest, now_us: u64) {
-    let schemes: BTreeSet<_> =
+fn fill_cached_tokens(candidates: &mut [Candidate], view: &View, request: &LookupPdRouteRequest, now_us: u64) {
+    let formats: BTreeSet<_> =
         candidates.iter().map(|engine| (engine.info.scheme.clone(), engine.info.block_tokens)).collect();
     let root = (!request.cache_salt.is_empty()).then(|| fingerprint::salt_root(&request.cache_salt));
     let has_token_ids = !request.token_ids.is_empty();
     let mut scratch = LookupScratch::default();
-    for (scheme, block_tokens) in schemes.into_iter().take(MAX_SCHEMES) {
+    for (scheme, block_tokens) in formats.into_iter().take(MAX_BLOCK_FORMATS) {
         let chain = fingerprint::chain_from(root, &request.token_ids, block_tokens as usize);
         let block_hashes: Vec<_> = chain.map(fingerprint::to_bytes).collect();
         let lookup = LookupRequest {
@@ -197,8 +198,8 @@ fn add_cached_tokens(candidates: &mut [Candidate], view: &View, request: &Lookup
         };
         view.matches(&lookup, now_us, &mut scratch, |holders| {
             for candidate in candidates.iter_mut() {
-                let has_scheme = candidate.info.scheme == scheme && candidate.info.block_tokens == block_tokens;
-                if !has_scheme {
+                let has_format = candidate.info.scheme == scheme && candidate.info.block_tokens == block_tokens;
+                if !has_format {
                     continue;
                 }
                 let Some(held) = holders.get(&candidate.replica) else { continue };
@@ -238,8 +239,8 @@ mod tests {
     use super::*;
     use Role::{Both, Decode, Prefill};
 
-    /// Returns the positions of the engines for a prompt of 2,000 tokens. Each row has the role, the cached tokens and
-    /// the requests of a candidate.
+    /// Chooses for a prompt of 2,000 tokens, and returns "P then D": the row numbers of the prefill and the decode
+    /// engine. Each row has the role, the cached tokens and the requests of a candidate.
     fn chosen(rows: &[(Role, u32, u8)]) -> Option<String> {
         let mut candidates = Vec::new();
         for (position, (role, cached_tokens, requests)) in rows.iter().copied().enumerate() {
@@ -277,7 +278,8 @@ mod tests {
             ..Candidate::default()
         });
         let Choice { prefill, decode } = choose(&candidates, 10).unwrap();
-        assert_eq!([prefill.info.role, decode.info.role], [Prefill as i32, Decode as i32]);
+        assert_eq!(prefill.info.role, Prefill as i32);
+        assert_eq!(decode.info.role, Decode as i32);
         assert!(choose(&candidates[..1], 10).is_none());
     }
 }

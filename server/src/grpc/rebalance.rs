@@ -35,10 +35,10 @@ impl GrpcContext {
     pub(super) async fn rebalance(&self) {
         let delay = self.limits.rebalance_delay;
         sleep(delay / START_DELAY_DIVISOR).await;
-        let mut ready = self.node.ready_peers();
+        let mut ready = self.node.ready_peer_start_ids();
         loop {
             sleep(CHECK_INTERVAL).await;
-            let before = std::mem::replace(&mut ready, self.node.ready_peers());
+            let before = std::mem::replace(&mut ready, self.node.ready_peer_start_ids());
             if ready.is_subset(&before) {
                 continue;
             }

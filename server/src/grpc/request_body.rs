@@ -33,35 +33,37 @@ pub(super) fn read_ahead(body: Body) -> Body {
     let (copies, receiver) = mpsc::channel::<Result<Frame<Bytes>, Status>>(MAX_READ_AHEAD_FRAMES);
     tokio::spawn(async move {
         let mut body = Limited::new(body, MAX_READ_AHEAD_BYTES);
-        let copy_frames = async {
-            while let Some(Ok(frame)) = body.frame().await {
-                let copy = frame.map_data(|data| Bytes::copy_from_slice(&data));
-                if copies.try_send(Ok(copy)).is_err() {
-                    return;
-                }
-            }
-        };
         tokio::select! {
-            () = copy_frames => {}
+            () = copy_frames(&mut body, &copies) => {}
             () = copies.closed() => {}
         }
     });
     Body::new(StreamBody::new(ReceiverStream::new(receiver)))
 }
 
+/// Copies frames until the body ends or fails, or the channel is full or closed.
+async fn copy_frames(body: &mut Limited<Body>, copies: &mpsc::Sender<Result<Frame<Bytes>, Status>>) {
+    while let Some(Ok(frame)) = body.frame().await {
+        let copy = frame.map_data(|data| Bytes::copy_from_slice(&data));
+        if copies.try_send(Ok(copy)).is_err() {
+            return;
+        }
+    }
+}
+
 /// A request body that charges its largest message to the byte budget, because tonic keeps a buffer of that size until
 /// the body ends.
 pub(super) struct CountedBody {
     inner: Body,
-    held: RequestBytes,
-    messages: MessageSizes,
+    charge: RequestBytes,
+    sizes: MessageSizes,
     stream: Option<Arc<IngestStream>>,
 }
 
 impl CountedBody {
     /// Wraps a body. `stream` is set for ReportCacheState.
-    pub(super) fn new(inner: Body, held: RequestBytes, stream: Option<Arc<IngestStream>>) -> Self {
-        Self { inner, held, messages: MessageSizes::default(), stream }
+    pub(super) fn new(inner: Body, charge: RequestBytes, stream: Option<Arc<IngestStream>>) -> Self {
+        Self { inner, charge, sizes: MessageSizes::default(), stream }
     }
 }
 
@@ -75,13 +77,13 @@ impl HttpBody for CountedBody {
             if let Some(stream) = &this.stream {
                 stream.mark_idle();
             }
-            // While it waits, the request may be evicted from the byte budget.
-            let status = ready!(this.held.poll_evicted(context));
+            // A full byte budget may evict a waiting request, which fails its call.
+            let status = ready!(this.charge.poll_evicted(context));
             return Poll::Ready(Some(Err(status)));
         };
         let ends_message_or_body = match &frame {
             Some(Ok(frame)) => match frame.data_ref() {
-                Some(data) => this.messages.add(data) > 0,
+                Some(data) => this.sizes.add(data) > 0,
                 // Trailers end the body.
                 None => true,
             },
@@ -90,7 +92,7 @@ impl HttpBody for CountedBody {
         if ends_message_or_body && let Some(stream) = &this.stream {
             stream.mark_busy();
         }
-        if let Err(status) = this.held.grow_to(this.messages.largest) {
+        if let Err(status) = this.charge.grow_to(this.sizes.peak_bytes) {
             return Poll::Ready(Some(Err(status)));
         }
         Poll::Ready(frame)
@@ -115,7 +117,7 @@ struct MessageSizes {
     /// Measures the current message if it is compressed. The size in the gzip trailer can't be trusted.
     decoder: Option<Box<GzDecoder<ByteCount>>>,
     /// Peak memory of one message: the bytes received without its prefix, and what they expand to.
-    largest: usize,
+    peak_bytes: usize,
 }
 
 /// Discards bytes, and counts them.
@@ -142,24 +144,24 @@ impl MessageSizes {
                 self.add_prefix_byte(*first);
                 data = after_first;
             } else {
-                let (payload, rest) = data.split_at(self.missing().min(data.len()));
+                let (payload, rest) = data.split_at(self.missing_bytes().min(data.len()));
                 self.add_payload(payload);
                 data = rest;
             }
-            if self.missing() == 0 {
-                *self = Self { largest: self.largest, ..Self::default() };
+            if self.missing_bytes() == 0 {
+                *self = Self { peak_bytes: self.peak_bytes, ..Self::default() };
                 completed += 1;
             }
         }
         // A decoder is charged only if it is kept for later frames.
         if self.decoder.is_some() {
-            self.largest = self.largest.max(DECODER_BYTES);
+            self.peak_bytes = self.peak_bytes.max(DECODER_BYTES);
         }
         completed
     }
 
     /// Bytes of the current message that haven't arrived. A lower bound until the prefix is complete.
-    fn missing(&self) -> usize {
+    fn missing_bytes(&self) -> usize {
         PREFIX_BYTES + self.length - self.received
     }
 
@@ -182,7 +184,7 @@ impl MessageSizes {
             _ = decoder.flush();
             memory += decoder.get_ref().0;
         }
-        self.largest = self.largest.max(memory);
+        self.peak_bytes = self.peak_bytes.max(memory);
     }
 }
 
@@ -205,8 +207,9 @@ mod tests {
         encoder.write_all(&vec![0; 200_000]).unwrap();
         let compressed = encoder.finish().unwrap();
         let mut sizes = MessageSizes::default();
-        assert_eq!(sizes.add(&[&[COMPRESSED][..], &(compressed.len() as u32).to_be_bytes(), &compressed].concat()), 1);
-        assert_eq!(sizes.largest, 200_000 + compressed.len());
+        let message = [&[COMPRESSED][..], &(compressed.len() as u32).to_be_bytes(), &compressed].concat();
+        assert_eq!(sizes.add(&message), 1);
+        assert_eq!(sizes.peak_bytes, 200_000 + compressed.len());
     }
 
     #[test]
@@ -220,11 +223,14 @@ mod tests {
         for cut in [1, 2, 5, 8, 13, 100, body.len()] {
             let mut sizes = MessageSizes::default();
             let completed: usize = body.chunks(cut).map(|part| sizes.add(part)).sum();
-            assert_eq!((sizes.largest, sizes.received), (300, 0), "{cut}");
+            assert_eq!(sizes.peak_bytes, 300, "{cut}");
+            assert_eq!(sizes.received, 0, "{cut}");
             assert_eq!(completed, 3, "{cut}");
         }
+        // An incomplete message is charged only as far as it has arrived.
         let mut sizes = MessageSizes::default();
-        assert_eq!(sizes.add(&body[13..200]), 0);
-        assert_eq!(sizes.largest, 182);
+        let last_message = &body[body.len() - PREFIX_BYTES - 300..];
+        assert_eq!(sizes.add(&last_message[..PREFIX_BYTES + 182]), 0);
+        assert_eq!(sizes.peak_bytes, 182);
     }
 }

@@ -1,8 +1,8 @@
 //! The InferenceCache gRPC service: checks that the token of each call allows its tenant, and passes the call on to the
 //! module that handles it.
 //!
-//! A write may be [acknowledged before its commit](super::early_acks). Reads wait for such an unsettled ack, so that
-//! a connection reads its own writes.
+//! A write may be [acknowledged before its commit](super::early_acks). Its ack is *unsettled* while the write is
+//! pending. Reads wait for unsettled acks, so that a connection reads its own writes.
 
 use crate::auth::tenants::Right;
 use crate::auth::{ALL_TENANTS, CallerToken};
@@ -30,17 +30,17 @@ use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
-/// An answer with more replicas, about 16 KiB, is [charged to the byte budget](super::answers).
-const SMALL_ANSWER_REPLICAS: usize = 64;
-
-/// An answer with more token ids is charged too.
-const SMALL_ANSWER_TOKENS: usize = 4_096;
+/// Maximum number of replicas (about 16 KiB) in an answer that isn't [charged to the byte budget](super::answers).
+const MAX_UNCHARGED_REPLICAS: usize = 64;
+/// Maximum number of token ids in such an answer.
+const MAX_UNCHARGED_TOKENS: usize = 4_096;
 
 /// InferenceCache service of one node.
 pub(super) struct InferenceCacheService(pub(super) Arc<GrpcContext>);
 
 impl InferenceCacheService {
-    fn authorize_lookup<T>(&self, request: &Request<T>, tenant: &str) -> Result<(), Status> {
+    /// Checks for [`Right::Lookup`], which covers every call that only reads.
+    fn authorize_read<T>(&self, request: &Request<T>, tenant: &str) -> Result<(), Status> {
         authorize(&self.0, request, tenant, Right::Lookup)
     }
 
@@ -53,7 +53,7 @@ impl InferenceCacheService {
     ) -> Result<Response<wire::LookupRouteResponse>, Status> {
         let is_timeout = answer.reason_code == Reason::Timeout.as_str();
         let is_large =
-            answer.replica_scores.len() > SMALL_ANSWER_REPLICAS || answer.token_ids.len() > SMALL_ANSWER_TOKENS;
+            answer.replica_scores.len() > MAX_UNCHARGED_REPLICAS || answer.token_ids.len() > MAX_UNCHARGED_TOKENS;
         let mut response = if is_large {
             encoded_response(self.0.encode_answer(&answer, Caller::of(request_extensions))?)
         } else {
@@ -100,7 +100,7 @@ impl InferenceCache for InferenceCacheService {
         &self,
         request: Request<wire::RenderTemplateRequest>,
     ) -> Result<Response<wire::RenderTemplateResponse>, Status> {
-        self.authorize_lookup(&request, &request.get_ref().tenant_id)?;
+        self.authorize_read(&request, &request.get_ref().tenant_id)?;
         let caller = Caller::of(request.extensions());
         let rendered = self.0.render_template(request.into_inner()).await;
         self.0.encode_answer(&rendered, caller).map(encoded_response)
@@ -118,7 +118,7 @@ impl InferenceCache for InferenceCacheService {
             ReceivedLookup::Long(decoder) => Box::pin(self.0.decode_lookup(decoder, Caller::of(&extensions))).await?,
         };
         let request = Request::from_parts(metadata, extensions, message);
-        self.authorize_lookup(&request, &request.get_ref().tenant_id)?;
+        self.authorize_read(&request, &request.get_ref().tenant_id)?;
         let mut timer = LookupTimer::for_request(&request, started);
         let message = request.get_ref();
         if let Some(ack) = self.0.unsettled_ack(&request) {
@@ -146,7 +146,7 @@ impl InferenceCache for InferenceCacheService {
         &self,
         request: Request<wire::LookupPdRouteRequest>,
     ) -> Result<Response<wire::LookupPdRouteResponse>, Status> {
-        self.authorize_lookup(&request, &request.get_ref().tenant_id)?;
+        self.authorize_read(&request, &request.get_ref().tenant_id)?;
         if let Some(ack) = self.0.unsettled_ack(&request) {
             // This call has no TIMEOUT answer, so it proceeds even if the timer expires.
             self.0.wait_before_lookup(ack, &request.get_ref().tenant_id, &mut LookupTimer::start()).await;
@@ -159,7 +159,7 @@ impl InferenceCache for InferenceCacheService {
         &self,
         request: Request<wire::GetCacheStateRequest>,
     ) -> Result<Response<wire::GetCacheStateResponse>, Status> {
-        if let Err(mut status) = self.authorize_lookup(&request, &request.get_ref().tenant_id) {
+        if let Err(mut status) = self.authorize_read(&request, &request.get_ref().tenant_id) {
             // Operators have no tenant token, but find the other ports through this call.
             self.0.add_discovery_headers(status.metadata_mut());
             return Err(status);
@@ -197,7 +197,7 @@ impl InferenceCache for InferenceCacheService {
         &self,
         request: Request<wire::StreamEventsRequest>,
     ) -> Result<Response<Self::StreamCacheEventsStream>, Status> {
-        self.authorize_lookup(&request, &request.get_ref().tenant_id)?;
+        self.authorize_read(&request, &request.get_ref().tenant_id)?;
         let caller = Caller::of(request.extensions());
         self.0.cache_events(request.into_inner(), caller)
     }
@@ -209,8 +209,8 @@ impl InferenceCache for InferenceCacheService {
         request: Request<wire::StreamMetricsRequest>,
     ) -> Result<Response<Self::StreamMetricsStream>, Status> {
         // Metrics are about all tenants.
-        self.authorize_lookup(&request, ALL_TENANTS)?;
+        self.authorize_read(&request, ALL_TENANTS)?;
         let caller = Caller::of(request.extensions());
-        self.0.metric_values(request.into_inner(), caller).map(Response::new)
+        self.0.start_metric_stream(request.into_inner(), caller).map(Response::new)
     }
 }

@@ -31,7 +31,7 @@ pub(super) type Responses<T> = ReceiverStream<Result<T, Status>>;
 
 /// Open streams by caller.
 #[derive(Default)]
-pub(super) struct OpenStreams(Mutex<CallerUsage<Caller>>);
+pub(super) struct ResponseStreams(Mutex<CallerUsage<Caller>>);
 
 /// Counts a stream as open until dropped.
 pub(super) struct OpenStream {
@@ -42,7 +42,7 @@ pub(super) struct OpenStream {
 impl OpenStream {
     /// Fails with RESOURCE_EXHAUSTED if the node or the caller has too many streams.
     pub(super) fn new(context: &Arc<GrpcContext>, caller: Caller) -> Result<Self, Status> {
-        let mut open = context.open_streams.0.lock();
+        let mut open = context.response_streams.0.lock();
         if open.total() >= MAX_STREAMS {
             return Err(Status::resource_exhausted(format!(
                 "this node has {MAX_STREAMS} open streams; use another node"
@@ -61,7 +61,7 @@ impl OpenStream {
 
 impl Drop for OpenStream {
     fn drop(&mut self) {
-        self.context.open_streams.0.lock().remove(&self.caller, 1);
+        self.context.response_streams.0.lock().remove(&self.caller, 1);
         self.context.metrics.connections.event_streams.fetch_sub(1, Relaxed);
     }
 }
@@ -76,23 +76,25 @@ pub(super) async fn serve<T>(
 ) {
     let context = &open.context;
     let drained = context.drains.stream_end();
-    let token_revoked = async {
-        loop {
-            tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
-            if let Err(status) = context.tenants.authorize(&open.caller.token(), &tenant, Right::Lookup) {
-                return status;
-            }
-        }
-    };
     let status = tokio::select! {
         () = sender.closed() => return,
         Err(status) = producer => status,
         () = context.stopping.cancelled() => stopping_status(),
         () = drained.cancelled() => drained_status(),
-        status = token_revoked => status,
+        status = token_revoked(&open, &tenant) => status,
     };
     // A client that has stopped reading doesn't receive the status.
     _ = sender.send_timeout(Err(status), FINAL_STATUS_TIMEOUT).await;
+}
+
+/// Waits until the caller's token no longer allows `tenant`. Returns the status for the caller.
+async fn token_revoked(open: &OpenStream, tenant: &str) -> Status {
+    loop {
+        tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
+        if let Err(status) = open.context.tenants.authorize(&open.caller.token(), tenant, Right::Lookup) {
+            return status;
+        }
+    }
 }
 
 /// Queues a message for the client of a stream. Fails if the client has gone.

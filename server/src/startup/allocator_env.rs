@@ -28,16 +28,16 @@ mod tests {
 
     #[test]
     fn image_and_documentation_have_the_same_variables() {
-        let text =
-            |path: &str| std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)).unwrap();
-        let (image, page) = (text("deploy/Dockerfile"), text("docs/operate-a-cluster.md"));
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let image = std::fs::read_to_string(root.join("deploy/Dockerfile")).unwrap();
+        let page = std::fs::read_to_string(root.join("docs/operate-a-cluster.md")).unwrap();
         for (name, value) in VARIABLES {
             let assignment = format!("{name}={value}");
             assert!(image.split_whitespace().any(|word| word == assignment), "deploy/Dockerfile doesn't set {name}");
             assert!(page.contains(&format!("`{name}={value}`")), "docs/operate-a-cluster.md doesn't mention {name}");
         }
         let is_assignment = |word: &&str| word.starts_with("MIMALLOC_") && word.contains('=');
-        let set = image.split_whitespace().filter(is_assignment).count();
-        assert_eq!(set, VARIABLES.len(), "deploy/Dockerfile sets other variables of the allocator");
+        let assignments = image.split_whitespace().filter(is_assignment).count();
+        assert_eq!(assignments, VARIABLES.len(), "deploy/Dockerfile sets other variables of the allocator");
     }
 }

@@ -98,8 +98,13 @@ impl Listeners {
     /// # Errors
     /// The first address that can't be bound; all ports are closed then.
     pub fn bind(config: &Config) -> anyhow::Result<Self> {
-        let (listeners, _duplicates) = Self::inherit(config, &mut Sockets::default())?;
+        let (listeners, _duplicates) = Self::bind_with_duplicates(config)?;
         Ok(listeners)
+    }
+
+    /// Like [`Self::bind`], but also returns the duplicates that an upgrade needs.
+    pub(super) fn bind_with_duplicates(config: &Config) -> anyhow::Result<(Self, Sockets)> {
+        Self::inherit(config, &mut Sockets::default())
     }
 
     /// Takes the configured ports out of `inherited`, and binds the missing ones. Returns the listeners and their

@@ -2,13 +2,15 @@
 //!
 //! In an upgrade, the old process is the *predecessor* and the new process the *successor*. Their protocol is in
 //! [`crate::startup::handover`]. A *standalone* node is a single node whose extension keeps serving without the disk.
-//! An *instance* is one [`RunningNode`]; a process starts another after a failed upgrade or a recovery.
+//! An *instance* is one [`RunningNode`]; a process starts another after a failed upgrade or a *recovery*, in which an
+//! operator turns the node into a new cluster because the quorum is lost.
 
 use crate::config::Config;
 use crate::config::credentials::Credentials;
 use crate::health::{Readiness, SAMPLE_INTERVAL, wait_for_start};
 use crate::startup::handover::{
-    LiveStateWriter, Predecessor, ProcessExit, Successor, SuccessorListener, TakenPorts, spawn_successor, take_ports,
+    LiveStateWriter, Predecessor, ProcessExit, StartResources, Successor, SuccessorListener, spawn_successor,
+    take_over_or_bind,
 };
 use crate::startup::host::StartExtension;
 use crate::startup::listeners::{BoundAddrs, Listeners, Sockets};
@@ -50,7 +52,7 @@ type OnBound = fn(&Config, &BoundAddrs);
 pub enum Ended {
     /// A signal stopped the node, or a successor has taken it over.
     Stopped,
-    /// The data directory was rejected and moved aside: the node must start again and join the cluster as an empty one.
+    /// A peer rejected the data directory as outdated, and it was moved aside. The node must restart and rejoin.
     MustRejoin,
 }
 
@@ -79,13 +81,13 @@ async fn run(
     credentials.log_warnings(config);
     raise_file_limit();
     let stop = watch_stop_signals()?;
-    let upgrade = signal(SignalKind::user_defined2())?;
+    let upgrade_signal = signal(SignalKind::user_defined2())?;
     let starting = Process::start(config, Arc::new(credentials), start_extension, on_bound);
     let Some(started) = stop.run_until_cancelled(starting).await else {
         return Ok(Ended::Stopped);
     };
     let mut process = started?;
-    let served = process.serve(&stop, upgrade).await;
+    let served = process.serve(&stop, upgrade_signal).await;
     let node = process.running.node.clone();
     let stopped = process.end(stop).await;
     if let Err(error) = &served
@@ -93,20 +95,26 @@ async fn run(
         && config.can_rejoin()
     {
         tracing::error!("{}", error_chain(&**error));
-        match prefixd_storage::move_aside(&config.settings.data_dir) {
-            Ok(kept) => {
-                tracing::warn!(
-                    kept = %kept.display(),
-                    "moved the rejected data directory aside; restarting to rejoin with an empty one"
-                );
-                return Ok(Ended::MustRejoin);
-            }
-            Err(error) => tracing::error!(%error, "could not move the rejected data directory aside"),
+        if try_move_data_dir_aside(config) {
+            return Ok(Ended::MustRejoin);
         }
     }
     served?;
     stopped?;
     Ok(Ended::Stopped)
+}
+
+/// Moves a rejected data directory aside, and logs the result. Returns true on success.
+fn try_move_data_dir_aside(config: &Config) -> bool {
+    let moved = prefixd_storage::move_aside(&config.settings.data_dir);
+    match &moved {
+        Ok(kept) => tracing::warn!(
+            kept = %kept.display(),
+            "moved the rejected data directory aside; restarting to rejoin with an empty one"
+        ),
+        Err(error) => tracing::error!(%error, "could not move the rejected data directory aside"),
+    }
+    moved.is_ok()
 }
 
 /// Which process has the node.
@@ -124,8 +132,10 @@ struct Process<'a> {
     running: RunningNode,
     /// Shared by two futures of [`Self::drain`]: one closes the client ports, and the other offers the open ports.
     sockets: RefCell<Sockets>,
+    /// Accepts the connections of successors.
     successors: SuccessorListener,
     owner: Owner,
+    /// After a handover, this process also waits for its own predecessor, which may still be responding.
     predecessor_exit: Option<ProcessExit>,
     /// Earlier instances of the node, which finish their responses after a failed upgrade or a recovery.
     retiring: JoinSet<()>,
@@ -138,7 +148,7 @@ impl<'a> Process<'a> {
         start_extension: Option<StartExtension>,
         on_bound: OnBound,
     ) -> anyhow::Result<Self> {
-        let TakenPorts { listeners, sockets, predecessor, live_state } = take_ports(config).await?;
+        let StartResources { listeners, sockets, predecessor, live_state } = take_over_or_bind(config).await?;
         if let Some(path) = &config.settings.addr_file {
             listeners.bound.write_to(path)?;
         }
@@ -175,7 +185,7 @@ impl<'a> Process<'a> {
     }
 
     /// Serves until a successor takes over, the node fails, or the node has drained after `stop`.
-    async fn serve(&mut self, stop: &CancellationToken, mut upgrade: Signal) -> anyhow::Result<()> {
+    async fn serve(&mut self, stop: &CancellationToken, mut upgrade_signal: Signal) -> anyhow::Result<()> {
         while self.owns_node() {
             let node = self.running.node.clone();
             let extension = self.running.extension.clone();
@@ -186,8 +196,8 @@ impl<'a> Process<'a> {
                 }
                 error = fatal_failure(&node) => return Err(error),
                 error = self.running.server_ended() => return Err(error),
-                lost_members = node.recovery_requested() => self.recover(&lost_members, stop).await?,
-                _ = upgrade.recv() => match spawn_successor() {
+                lost_voters = node.recovery_requested() => self.recover(&lost_voters, stop).await?,
+                _ = upgrade_signal.recv() => match spawn_successor() {
                     Ok(()) => tracing::info!("SIGUSR2: starting a successor"),
                     Err(error) => tracing::error!(%error, "SIGUSR2: can't start a successor"),
                 },
@@ -237,7 +247,7 @@ impl<'a> Process<'a> {
     /// this process listens for successors again, and the directory stays released.
     async fn hand_over(&mut self, successor: Successor) {
         match self.release_data_dir().await {
-            Ok(()) => match successor.start(self.running.updates_for_successor()).await {
+            Ok(()) => match successor.hand_over(self.running.updates_for_successor()).await {
                 Ok(writer) => {
                     tracing::info!("the successor serves; finishing the open connections");
                     self.owner = Owner::Successor(writer);
@@ -272,9 +282,9 @@ impl<'a> Process<'a> {
     }
 
     /// Recovers the data directory, and starts the node again whatever the result. Lookups are answered meanwhile.
-    async fn recover(&mut self, lost_members: &[String], stop: &CancellationToken) -> anyhow::Result<()> {
+    async fn recover(&mut self, lost_voters: &[String], stop: &CancellationToken) -> anyhow::Result<()> {
         self.release_data_dir().await.context("can't release the data directory")?;
-        match self.running.node.recover_data_dir(lost_members).await {
+        match self.running.node.recover_data_dir(lost_voters).await {
             Ok(done) => {
                 tracing::warn!(entries = done.entries, "recovered this node as cluster {:032x}", done.cluster_id)
             }

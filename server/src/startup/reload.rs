@@ -51,7 +51,7 @@ pub fn catch_hangups(message: &'static str) -> io::Result<()> {
     Ok(())
 }
 
-/// The task that reloads, with the parts of the node that it changes.
+/// Watches the settings file, and holds the parts of the node that a reload changes.
 pub(super) struct Reloader {
     /// The configuration in use.
     config: Arc<ArcSwap<Config>>,
@@ -87,13 +87,13 @@ impl Reloader {
     }
 
     async fn run(mut self, mut hangups: Signal) {
-        // A signal may have arrived while the node was starting.
+        // `hangups` misses a SIGHUP that arrived while the node was starting.
         self.reload_credentials().await;
         let mut trigger = Trigger::Timer;
         loop {
             let config = self.config.load_full();
             match config.file.clone() {
-                Some(file) => self.check(file, trigger).await,
+                Some(file) => self.reload_if_needed(file, trigger).await,
                 None if trigger == Trigger::Hangup => tracing::info!("there is no settings file to reload (--config)"),
                 None => {}
             }
@@ -109,14 +109,14 @@ impl Reloader {
 
     async fn reload_credentials(&self) {
         let credentials = Arc::clone(&self.credentials);
-        if let Err(error) = spawn_blocking(move || credentials.reload()).await {
+        if let Err(error) = spawn_blocking(move || credentials.reload_contents()).await {
             tracing::error!(%error, "could not reload keys and certificates");
         }
     }
 
     /// Applies the file if SIGHUP or an edit requests it, and records the result. A rejected file is retried at each
     /// check, because a file or an engine that it names may have appeared since.
-    async fn check(&mut self, file: SettingsFile, trigger: Trigger) {
+    async fn reload_if_needed(&mut self, file: SettingsFile, trigger: Trigger) {
         let Some(read_result) = self.read_settled(&file).await else { return };
         let content = read_result.as_ref().ok().cloned();
         let is_requested = trigger == Trigger::Hangup || content != self.last_content;
@@ -179,6 +179,7 @@ impl Reloader {
         None
     }
 
+    /// Validates `content` and loads the files that it names, then switches the node to the new settings.
     async fn apply(&self, file: SettingsFile, content: String) -> anyhow::Result<Change> {
         let old = self.config.load_full();
         let prepare = {
@@ -186,11 +187,11 @@ impl Reloader {
             let credentials = Arc::clone(&self.credentials);
             move || {
                 let change = Change::new(&old, &file, &content)?;
-                let commits = credentials.prepare(&change.config)?;
-                anyhow::Ok((change, commits))
+                let credential_updates = credentials.prepare_reload(&change.config)?;
+                anyhow::Ok((change, credential_updates))
             }
         };
-        let (change, commits) = spawn_blocking(prepare).await??;
+        let (change, credential_updates) = spawn_blocking(prepare).await??;
         let new = &change.config;
         let log_filter = telemetry::log_filter(&new.settings.log_level)?;
         if let Some(extension) = &self.extension {
@@ -198,8 +199,8 @@ impl Reloader {
         }
 
         // The file is accepted. From here on, only a panic can cause an error.
-        for commit in commits {
-            spawn_blocking(commit).await?;
+        for update in credential_updates {
+            spawn_blocking(update).await?;
         }
         if new.settings.log_level != old.settings.log_level {
             telemetry::set_log_filter(log_filter);

@@ -1,7 +1,11 @@
 //! Starts the parts of a node in order, and stops them in order.
 //!
+//! The [`Extension`] is an optional service in the same process, such as the router. The *responses in flight* are
+//! those that it relays from engines to clients.
+//!
 //! In an upgrade, the old process is the *predecessor* and the new process the *successor*. A predecessor *retires*
-//! instead of stopping: it finishes its open connections while the successor accepts the new ones.
+//! instead of stopping: it finishes its open connections while the successor accepts the new ones. It also sends the
+//! successor its *live state*, such as heartbeats, which isn't in the Raft log.
 
 use crate::config::credentials::Credentials;
 use crate::config::paths::{check_data_dir, check_paths};
@@ -28,13 +32,13 @@ use tokio_util::sync::CancellationToken;
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time after which a retiring process logs what it is waiting for.
 const LONG_WAIT: Duration = Duration::from_secs(2);
-/// Interval at which a stopping node checks whether reports are still in progress.
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Interval at which a stopping node checks whether ingest streams are still open.
+const INGEST_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum time for which a stopping node is unready but keeps its ports open, so that gateways notice the stop.
 const MAX_NOTICE: Duration = Duration::from_secs(2);
 
-/// The shares of `--stop-timeout` for the steps of a stop. They don't grow beyond a timeout of [`NODE_STOP_TIMEOUT`].
-/// The responses in flight get the rest.
+/// The shares of `--stop-timeout` for the steps of a stop. At most [`NODE_STOP_TIMEOUT`] is divided up, so a longer
+/// timeout only gives the responses in flight more time.
 struct StopBudget {
     leadership_transfer: Duration,
     /// Counted from the beginning of the stop. See [`MAX_NOTICE`].
@@ -77,7 +81,7 @@ pub fn open_config(args: &ServeArgs) -> anyhow::Result<(Config, Credentials)> {
 pub struct RunningNode {
     /// The Raft node.
     pub node: Node,
-    /// The configuration with the settings that were reloaded.
+    /// The configuration in use, which each reload replaces.
     pub(super) current_config: Arc<ArcSwap<Config>>,
     pub(super) extension: Option<Arc<dyn Extension>>,
     pub(super) health: Arc<HealthSampler>,
@@ -97,7 +101,7 @@ impl RunningNode {
     /// extension.
     ///
     /// # Errors
-    /// Credentials that can't be read, and a node that can't start.
+    /// The credentials can't be read, or the node can't start.
     pub async fn start(
         config: &Config,
         listeners: Listeners,
@@ -128,6 +132,7 @@ impl RunningNode {
         let index = startup.start_index(listeners.node).await?;
         let kubernetes_failures = startup.start_policy_source(&index.node).await?;
 
+        // The extension restores the live state. Without an extension, there are only heartbeats to restore.
         let restore = Restore::new(&index.reporting.index_live, predecessor_state);
         let caught_up = restore.caught_up.clone();
         let restored = restore.restored.clone();
@@ -146,11 +151,12 @@ impl RunningNode {
             };
             Some(start_extension(host).await?)
         } else {
-            startup.spawn_until_closed(restore.heartbeats_only());
+            startup.spawn_until_closed(restore.run_without_extension());
             responses_ended.cancel();
             None
         };
 
+        // The remaining parts refer to the extension, so they start after it.
         let links = &startup.metrics.links;
         let shared_state = extension.as_ref().map(|extension| extension.shared_state());
         let live = LiveState::new(Arc::clone(&index.reporting.index_live), shared_state, Arc::clone(links));
@@ -162,6 +168,7 @@ impl RunningNode {
         startup.complete_admin_service(&index, kubernetes_failures, extension.as_ref());
         let stopping = &startup.lifecycle.stopping;
         let current_config = Reloader::start(config, &index, extension.clone(), &startup.metrics, stopping)?;
+
         // From here on, the HTTP servers answer all their paths.
         loaded.get_or_init(|| startup.loaded_node(&index, extension.clone()));
         startup.serve_grpc(listeners.grpc, &listeners.bound, &index, extension.clone())?;
@@ -199,22 +206,23 @@ impl RunningNode {
         }
     }
 
-    /// Stops in order: readiness, leadership, the extension, ingest, then the Raft node, then the servers. Reports
-    /// that arrive in the meantime are forwarded to the next leader, and calls in progress are answered.
+    /// Announces the stop and waits for the responses in flight, then stops the writes, the Raft node and the servers.
+    /// Reports that arrive in the meantime are forwarded to the next leader, and calls in progress are answered.
     ///
     /// # Errors
-    /// A node that doesn't stop in time.
-    pub async fn stop(mut self, timeout: Duration) -> anyhow::Result<()> {
-        self.announce_stop(timeout).await;
-        self.drain(timeout).await;
+    /// The Raft node doesn't stop within `stop_timeout`.
+    pub async fn stop(mut self, stop_timeout: Duration) -> anyhow::Result<()> {
+        self.announce_stop(stop_timeout).await;
+        self.drain(stop_timeout).await;
         if !self.responses_ended.is_cancelled() {
             tracing::warn!("responses in flight will be cut off: raise --stop-timeout to let them finish");
         }
-        self.stop_writing(StopBudget::new(timeout).writes).await;
-        let left = timeout.saturating_sub(self.stopping_for());
+        self.stop_writing(StopBudget::new(stop_timeout).writes).await;
+        let left = stop_timeout.saturating_sub(self.stopping_for());
+        // `stop_within` waits for the last sync of the log without a limit, so it needs a timeout around it.
         let stopped = tokio::time::timeout(left, self.node.stop_within(left)).await;
         self.close().await;
-        ensure!(stopped.is_ok(), "the node did not stop within --stop-timeout ({timeout:?})");
+        ensure!(stopped.is_ok(), "the node did not stop within --stop-timeout ({stop_timeout:?})");
         Ok(())
     }
 
@@ -224,8 +232,8 @@ impl RunningNode {
     }
 
     /// First step of a stop: becomes unready, transfers leadership, and gives callers time to notice. May be repeated.
-    pub(super) async fn announce_stop(&self, timeout: Duration) {
-        let budget = StopBudget::new(timeout);
+    pub(super) async fn announce_stop(&self, stop_timeout: Duration) {
+        let budget = StopBudget::new(stop_timeout);
         if !self.lifecycle.stopping.is_cancelled() {
             self.stopping_since.get_or_init(Instant::now);
             self.lifecycle.stopping.cancel();
@@ -242,24 +250,26 @@ impl RunningNode {
     }
 
     /// Second step of a stop: closes the ports for clients, and waits for the responses in flight. May be repeated.
-    pub(super) async fn drain(&self, timeout: Duration) {
+    pub(super) async fn drain(&self, stop_timeout: Duration) {
         self.lifecycle.draining.cancel();
-        let reserved = StopBudget::new(timeout).after_drain;
-        let left = timeout.saturating_sub(reserved + self.stopping_for());
+        let reserved = StopBudget::new(stop_timeout).after_drain;
+        let left = stop_timeout.saturating_sub(reserved + self.stopping_for());
         _ = tokio::time::timeout(left, self.responses_ended.cancelled()).await;
     }
 
-    /// Waits at most for `timeout` until the writers have ended and reports are answered, then refuses further reports.
+    /// Gives the writes in progress up to `timeout` to finish, then refuses further reports.
     async fn stop_writing(&mut self, timeout: Duration) {
         self.lifecycle.writers_stopping.cancel();
-        let ended = async {
-            self.tasks.join_writers().await;
-            while self.metrics.ingest.open_streams() > 0 {
-                tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
-            }
-        };
-        _ = tokio::time::timeout(timeout, ended).await;
+        _ = tokio::time::timeout(timeout, self.wait_for_writes()).await;
         self.lifecycle.ingest_ended.cancel();
+    }
+
+    /// Waits until the tasks that write to the data directory have ended, and no ingest stream is open.
+    async fn wait_for_writes(&mut self) {
+        self.tasks.join_writers().await;
+        while self.metrics.ingest.open_streams() > 0 {
+            tokio::time::sleep(INGEST_POLL_INTERVAL).await;
+        }
     }
 
     /// Leaves the data directory and the node port to a successor. The other ports go on serving from memory.

@@ -66,13 +66,13 @@ impl<'a> Startup<'a> {
     ) -> io::Result<Arc<OnceLock<LoadedNode>>> {
         let settings = &self.config.settings;
         let closing = &self.lifecycle.closing;
-        let thread = PortRuntime::start("http")?;
+        let runtime = PortRuntime::start("http")?;
         let loaded = Arc::new(OnceLock::new());
         let overviews = Overviews::new(Arc::clone(&loaded), Arc::clone(&self.metrics));
         let record_events = Arc::clone(&overviews).record_events();
-        thread.handle().spawn(closing.clone().run_until_cancelled_owned(record_events));
+        runtime.handle().spawn(closing.clone().run_until_cancelled_owned(record_events));
 
-        // Each call creates its own count of connections.
+        // Built twice, so that each port counts its own connections.
         let public_limits = self.config.http_limits();
         let internal_limits = self.config.http_limits();
         let connections =
@@ -91,11 +91,11 @@ impl<'a> Startup<'a> {
         let mut spawn_server = |port, tls, routes, limits| {
             let listener = self.lifecycle.accepting.listener(port);
             let server = http_server::serve(listener, tls, routes, limits, closing.clone());
-            self.tasks.servers.spawn_on(async move { Ok(server.await?) }, thread.handle());
+            self.tasks.servers.spawn_on(async move { Ok(server.await?) }, runtime.handle());
         };
         spawn_server(public_port, None, public, public_limits);
         spawn_server(internal_port, internal_tls, internal, internal_limits);
-        self.tasks.threads.push(thread);
+        self.tasks.threads.push(runtime);
         Ok(loaded)
     }
 
@@ -108,7 +108,7 @@ impl<'a> Startup<'a> {
         let health = HealthSampler::new(&node, self.lifecycle.stopping.clone());
         let lookups = RecentLookups::new(Arc::clone(&self.metrics.lookups.dropped_recent));
         let index_live = IndexLiveState::new(node.clone(), Arc::clone(&health), lookups);
-        self.spawn_until_closed(Arc::clone(&index_live).review_lookups());
+        self.spawn_until_closed(Arc::clone(&index_live).expire_lookups_and_share_gaps());
         let metrics = Arc::clone(&self.metrics);
         let publishing_node = node.clone();
         self.spawn_until_closed(async move { metrics.results.keep_publishing(publishing_node).await });
@@ -135,9 +135,9 @@ impl<'a> Startup<'a> {
         }
         let failures = Failures::default();
         if self.config.policy_source() == PolicySource::Kubernetes {
-            let thread =
+            let runtime =
                 kubernetes::start_controller(node.clone(), self.config.node_name.clone(), failures.clone()).await?;
-            self.tasks.threads.push(thread);
+            self.tasks.threads.push(runtime);
         }
         Ok(failures)
     }
@@ -146,27 +146,32 @@ impl<'a> Startup<'a> {
     pub(super) fn complete_admin_service(
         &self,
         index: &IndexService,
-        kubernetes: Failures,
+        kubernetes_failures: Failures,
         extension: Option<&Arc<dyn Extension>>,
     ) {
         let node = &index.node;
         // The extension holds the node, so the node must not hold the extension.
         let extension = extension.map(Arc::downgrade);
         node.set_admin_extension(extension.clone().map(|extension| extension as Weak<dyn AdminExtension>));
-        self.serve_activity(node, extension.clone());
-        self.serve_findings(index, kubernetes, extension);
+        self.set_activity_source(node, extension.clone());
+        self.set_finding_source(index, kubernetes_failures, extension);
     }
 
-    /// Adds the findings of all other parts to the status of the Raft node.
-    fn serve_findings(&self, index: &IndexService, kubernetes: Failures, extension: Option<Weak<dyn Extension>>) {
+    /// Adds the findings (problems for an operator to fix) of all other parts to the status of the Raft node.
+    fn set_finding_source(
+        &self,
+        index: &IndexService,
+        kubernetes_failures: Failures,
+        extension: Option<Weak<dyn Extension>>,
+    ) {
         let settings = Arc::clone(&self.metrics.settings);
         let credentials = Arc::clone(&self.credentials);
         // Weak, because `reporting` holds the node.
         let reporting = Arc::downgrade(&index.reporting);
-        index.node.set_findings(move || {
+        index.node.set_finding_source(move || {
             let mut findings = settings.lock().findings();
             findings.extend(credentials.findings());
-            findings.extend(kubernetes.findings());
+            findings.extend(kubernetes_failures.findings());
             findings.extend(traces::export::finding());
             if let Some(extension) = extension.as_ref().and_then(Weak::upgrade) {
                 findings.extend(extension.findings());
@@ -180,8 +185,8 @@ impl<'a> Startup<'a> {
         });
     }
 
-    /// Serves this node's recent traffic to the peers that assemble an overview of the cluster.
-    fn serve_activity(&self, node: &Node, extension: Option<Weak<dyn Extension>>) {
+    /// Lets the Raft node report its recent traffic to the peers that assemble an overview of the cluster.
+    fn set_activity_source(&self, node: &Node, extension: Option<Weak<dyn Extension>>) {
         let metrics = Arc::clone(&self.metrics);
         node.set_activity_source(move |node: Node| {
             let metrics = Arc::clone(&metrics);

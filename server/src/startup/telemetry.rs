@@ -65,7 +65,7 @@ impl Telemetry {
         otlp_endpoint: Option<&str>,
         node_name: &str,
     ) -> anyhow::Result<Self> {
-        // The exporter starts first, because the subscriber needs its tracer. Its problem is logged afterwards.
+        // The subscriber needs the exporter's tracer, so a failure to start the exporter can only be logged afterwards.
         let traces = export::start(otlp_endpoint, node_name);
         start_logging(format, directives)?;
         if let Some(finding) = export::finding() {

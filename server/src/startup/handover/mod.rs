@@ -16,5 +16,5 @@ mod channel;
 mod predecessor;
 mod successor;
 
-pub(super) use predecessor::{Predecessor, ProcessExit, TakenPorts, take_ports};
+pub(super) use predecessor::{Predecessor, ProcessExit, StartResources, take_over_or_bind};
 pub(super) use successor::{LiveStateWriter, Successor, SuccessorListener, spawn_successor};

@@ -56,8 +56,8 @@ impl Predecessor {
     }
 }
 
-/// The ports of a starting process.
-pub(crate) struct TakenPorts {
+/// The ports of a starting process, and what else it has received from a predecessor.
+pub(crate) struct StartResources {
     pub(crate) listeners: Listeners,
     /// Duplicates of the listeners, for the next successor.
     pub(crate) sockets: Sockets,
@@ -68,26 +68,33 @@ pub(crate) struct TakenPorts {
 }
 
 /// Takes the ports and the data directory from the process that has them. Without such a process, binds the ports.
-pub(crate) async fn take_ports(config: &Config) -> anyhow::Result<TakenPorts> {
-    let data_dir = config.settings.data_dir.display();
-    let in_use =
-        || format!("{data_dir}: the data directory is in use by another process, which this one can't replace");
-    let attempts = async {
-        while let Some(channel) = connect(config).await {
-            match take_over(config, channel).await {
-                Err(error) if error.downcast_ref().is_some_and(HandoverError::is_disconnect) => {
-                    tokio::time::sleep(RETRY_DELAY).await
-                }
-                taken => return taken.with_context(in_use),
-            }
-        }
-        let (listeners, sockets) = Listeners::inherit(config, &mut Sockets::default())?;
-        Ok(TakenPorts { listeners, sockets, predecessor: None, live_state: None })
-    };
-    match tokio::time::timeout(TAKEOVER_TIMEOUT, attempts).await {
-        Ok(taken) => taken,
-        Err(_elapsed) => Err(anyhow!("no answer within {TAKEOVER_TIMEOUT:?}").context(in_use())),
+pub(crate) async fn take_over_or_bind(config: &Config) -> anyhow::Result<StartResources> {
+    match tokio::time::timeout(TAKEOVER_TIMEOUT, retry_take_over_or_bind(config)).await {
+        Ok(result) => result,
+        Err(_elapsed) => Err(anyhow!("no answer within {TAKEOVER_TIMEOUT:?}").context(in_use_message(config))),
     }
+}
+
+/// Retries whenever the predecessor disconnects, which it does when it exits. Binds the ports once it has gone.
+async fn retry_take_over_or_bind(config: &Config) -> anyhow::Result<StartResources> {
+    while let Some(channel) = connect(config).await {
+        match take_over(config, channel).await {
+            Err(error) if is_disconnect(&error) => tokio::time::sleep(RETRY_DELAY).await,
+            result => return result.with_context(|| in_use_message(config)),
+        }
+    }
+    let (listeners, sockets) = Listeners::bind_with_duplicates(config)?;
+    Ok(StartResources { listeners, sockets, predecessor: None, live_state: None })
+}
+
+/// Needs a downcast, because [`take_over`] also fails with start-up errors that are only printed.
+fn is_disconnect(error: &anyhow::Error) -> bool {
+    error.downcast_ref().is_some_and(HandoverError::is_disconnect)
+}
+
+fn in_use_message(config: &Config) -> String {
+    let data_dir = config.settings.data_dir.display();
+    format!("{data_dir}: the data directory is in use by another process, which this one can't replace")
 }
 
 /// Connects to the process that uses the data directory, if there is one. Any failure counts as no process: if one
@@ -99,7 +106,7 @@ async fn connect(config: &Config) -> Option<Channel> {
 }
 
 /// Checks that this process can replace the predecessor, inherits its ports, and waits for the data directory.
-async fn take_over(config: &Config, channel: Channel) -> anyhow::Result<TakenPorts> {
+async fn take_over(config: &Config, channel: Channel) -> anyhow::Result<StartResources> {
     let (message, mut fds) = channel.receive().await?;
     let Message::Offer(offer) = message else { bail!(HandoverError::Unexpected(message)) };
     check_offer(config, &offer)?;
@@ -117,7 +124,7 @@ async fn take_over(config: &Config, channel: Channel) -> anyhow::Result<TakenPor
     channel.send(&Message::Release, &[]).await?;
     channel.wait_for(&Message::Released).await?;
     let predecessor = Predecessor { channel, was_ready: offer.is_ready, models: offer.models };
-    Ok(TakenPorts { listeners, sockets, predecessor: Some(predecessor), live_state: Some(live_state) })
+    Ok(StartResources { listeners, sockets, predecessor: Some(predecessor), live_state: Some(live_state) })
 }
 
 /// Checks that `config` describes the same node as the offer. In the messages, "it" is the predecessor.

@@ -5,6 +5,7 @@ use crate::config::Config;
 use crate::extension::Extension;
 use crate::startup::handover::channel::{self, Channel, HandoverError, Message, Offer};
 use crate::startup::listeners::Sockets;
+use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
 use prefixd_net::links::Frames;
 use prefixd_raft::Node;
@@ -28,7 +29,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after a failed offer, which limits the log lines that another user can cause.
 const FAILURE_PAUSE: Duration = Duration::from_millis(200);
 
-/// Limits of the models in an offer, which must fit into one message. The successor doesn't wait for the others.
+/// An offer must fit into one message. Models beyond these limits are omitted, so the successor may serve before they
+/// are ready.
 const MAX_MODELS: usize = 32;
 const MAX_MODEL_NAME_BYTES: usize = 256;
 
@@ -55,8 +57,8 @@ impl SuccessorListener {
         }
     }
 
-    /// Offers the sockets to each process that connects, until one asks for the data directory. Then closes the
-    /// socket, so that the successor can bind its address. The offer requires the successor to serve the models of
+    /// Offers the ports to each process that connects, until one asks for the data directory. Then closes this
+    /// listener, so that the successor can bind its address. The offer requires the successor to serve the models of
     /// `extension`. A closed listener waits forever.
     pub(crate) async fn accept(
         &mut self,
@@ -87,7 +89,7 @@ impl SuccessorListener {
         }
     }
 
-    /// Leaks the socket. A new process that connects then waits until this process has exited, instead of failing on
+    /// Leaks the listener. A new process that connects then waits until this process has exited, instead of failing on
     /// ports and a data directory that are still in use.
     pub(crate) fn hold_until_exit(self) {
         std::mem::forget(self);
@@ -112,7 +114,8 @@ async fn offer(
     let (live_state_socket, reader) = UnixStream::pair()?;
     let ports = sockets.ports().cloned().collect();
     let fds: Vec<_> = sockets.fds().chain([reader.as_fd()]).collect();
-    let models = status.models.into_iter().filter(|name| name.len() <= MAX_MODEL_NAME_BYTES).take(MAX_MODELS).collect();
+    let short_names = status.models.into_iter().filter(|name| name.len() <= MAX_MODEL_NAME_BYTES);
+    let models = short_names.take(MAX_MODELS).collect();
     let has_tokens = config.settings.tenant_token_file.is_some();
     let offer = Offer { node_name: config.node_name.clone(), ports, is_ready: node.is_ready(), has_tokens, models };
     channel.send(&Message::Offer(offer), &fds).await?;
@@ -121,7 +124,7 @@ async fn offer(
     Ok(Successor { channel, live_state_socket })
 }
 
-/// A process that has the sockets, and waits for the data directory.
+/// A process that has the ports, and waits for the data directory.
 pub(crate) struct Successor {
     channel: Channel,
     live_state_socket: UnixStream,
@@ -135,8 +138,8 @@ impl Successor {
     }
 
     /// Lets the successor open the data directory, and waits until it serves. A successor that takes too long is
-    /// killed.
-    pub(crate) async fn start(self, live_state: Frames) -> Result<LiveStateWriter, HandoverError> {
+    /// killed. If the kill fails, its error is returned, since the successor may still hold the directory.
+    pub(crate) async fn hand_over(self, live_state: Frames) -> Result<LiveStateWriter, HandoverError> {
         let writer = LiveStateWriter::spawn(self.live_state_socket, live_state);
         self.channel.send(&Message::Released, &[]).await?;
         match tokio::time::timeout(START_TIMEOUT, self.channel.wait_for(&Message::Serving)).await {
@@ -160,22 +163,29 @@ pub(crate) struct LiveStateWriter {
 impl LiveStateWriter {
     fn spawn(socket: UnixStream, frames: Frames) -> Self {
         let finishing = CancellationToken::new();
-        let until_finished = futures::stream::unfold((frames, finishing.clone()), |(mut frames, finishing)| async {
-            let frame = tokio::select! {
-                biased;
-                frame = frames.next() => frame?,
-                // Ends the stream once no frame is ready. Tokio's task budget must not make a ready frame seem pending.
-                () = finishing.cancelled() => unconstrained(frames.next()).now_or_never().flatten()?,
-            };
-            Some((frame, (frames, finishing)))
-        });
+        let until_finished =
+            futures::stream::unfold((frames, finishing.clone()), |(mut frames, finishing)| async move {
+                let frame = next_frame(&mut frames, &finishing).await?;
+                Some((frame, (frames, finishing)))
+            });
         Self { finishing, task: tokio::spawn(channel::write_frames(socket, until_finished.boxed())) }
     }
 
     /// Sends the updates that are still queued, which the exit of the process would lose.
     pub(crate) async fn finish(self) {
         self.finishing.cancel();
+        // Live state is best effort, so a successor that doesn't read must not block the exit.
         _ = tokio::time::timeout(FLUSH_TIMEOUT, self.task).await;
+    }
+}
+
+/// Waits for the next frame. Once `finishing` is cancelled, returns `None` instead of waiting.
+async fn next_frame(frames: &mut Frames, finishing: &CancellationToken) -> Option<Bytes> {
+    tokio::select! {
+        biased;
+        frame = frames.next() => frame,
+        // Tokio's task budget must not make a ready frame seem pending.
+        () = finishing.cancelled() => unconstrained(frames.next()).now_or_never().flatten(),
     }
 }
 

@@ -23,7 +23,7 @@ const MIN_GAPS: u32 = 10;
 /// Gaps are notable only if at least this share of a model's samples have one.
 const MIN_SHARE: f64 = 0.05;
 /// Time for which an evaluation is valid. Nodes repeat their evaluations every second.
-const NOTABLE_FOR: Duration = Duration::from_secs(5);
+const EVALUATION_TTL: Duration = Duration::from_secs(5);
 
 /// A sampled lookup. Some replica holds at least one block of its prompt.
 struct Sample {
@@ -49,8 +49,8 @@ struct Window {
 /// The sampled lookups of this node, and the notable gaps of all nodes.
 pub(crate) struct Gaps {
     /// Number of the interval of the latest sample.
-    interval: AtomicU64,
-    queue: mpsc::SyncSender<Sample>,
+    sampled_interval: AtomicU64,
+    sender: mpsc::SyncSender<Sample>,
     window: Mutex<Window>,
     /// The latest evaluation, by tenant and model.
     notable: Mutex<BTreeMap<(String, String), Evaluation>>,
@@ -60,7 +60,7 @@ impl Default for Gaps {
     fn default() -> Self {
         let (sender, queue) = mpsc::sync_channel(QUEUE_LENGTH);
         let window = Mutex::new(Window { queue, samples: VecDeque::new() });
-        Self { interval: AtomicU64::new(0), queue: sender, window, notable: Mutex::default() }
+        Self { sampled_interval: AtomicU64::new(0), sender, window, notable: Mutex::default() }
     }
 }
 
@@ -69,19 +69,20 @@ impl Gaps {
     pub(crate) fn try_claim_sample(&self, now_us: u64) -> bool {
         let interval = now_us / SAMPLE_INTERVAL_US;
         // The load keeps most lookups from writing to the shared cache line.
-        self.interval.load(Ordering::Relaxed) != interval && self.interval.swap(interval, Ordering::Relaxed) != interval
+        self.sampled_interval.load(Ordering::Relaxed) != interval
+            && self.sampled_interval.swap(interval, Ordering::Relaxed) != interval
     }
 
     /// Records a sampled lookup, without a lock. The sample is dropped if the queue is full.
     pub(crate) fn record(&self, tenant: &str, model: &str, depths: Vec<ReplicaDepth>, now: Instant) {
         let gaps = depths.into_iter().filter(ReplicaDepth::has_gap);
         let gap = gaps.max_by_key(|gap| gap.deepest_block - gap.matched_blocks);
-        _ = self.queue.try_send(Sample { at: now, tenant: tenant.into(), model: model.into(), gap });
+        _ = self.sender.try_send(Sample { at: now, tenant: tenant.into(), model: model.into(), gap });
     }
 
     /// Forgets old samples and evaluations. Returns the notable gaps in this node's remaining samples.
     pub(crate) fn evaluate(&self, now: Instant) -> Vec<ModelGaps> {
-        self.notable.lock().retain(|_, evaluation| now < evaluation.received_at + NOTABLE_FOR);
+        self.notable.lock().retain(|_, evaluation| now < evaluation.received_at + EVALUATION_TTL);
         let Window { queue, samples } = &mut *self.window.lock();
         samples.extend(queue.try_iter());
         samples.retain(|sample| now < sample.at + WINDOW);
@@ -131,18 +132,18 @@ mod tests {
 
     #[test]
     fn gaps_are_notable_while_they_are_frequent_and_recent() {
-        for (with_gap, complete, expected) in [(0, 50, false), (9, 0, false), (10, 100, true), (10, 200, false)] {
+        for (with_gap, without_gap, notable_models) in [(0, 50, 0), (9, 0, 0), (10, 100, 1), (10, 200, 0)] {
             let gaps = Gaps::default();
             let now = Instant::now();
             let mut notable = Vec::new();
-            for sample in 0..with_gap + complete {
+            for sample in 0..with_gap + without_gap {
                 let matched_blocks = if sample < with_gap { 0 } else { 5 };
                 let depth =
                     ReplicaDepth { replica: "r".into(), is_registered: false, matched_blocks, deepest_block: 5 };
                 gaps.record("t", "m", vec![depth], now);
                 notable = gaps.evaluate(now);
             }
-            assert_eq!(!notable.is_empty(), expected, "{with_gap} with a gap, {complete} without");
+            assert_eq!(notable.len(), notable_models, "{with_gap} with a gap, {without_gap} without");
             assert_eq!(gaps.evaluate(now + WINDOW), []);
         }
     }

@@ -36,7 +36,7 @@ pub struct HealthSampler {
     stopping: CancellationToken,
     /// See [`HealthSampler::freeze`]. Locked while a sample is taken, so that none overwrites the frozen sample.
     is_frozen: Mutex<bool>,
-    steps: Mutex<Vec<StartupStep>>,
+    startup_steps: Mutex<Vec<StartupStep>>,
 }
 
 /// A step that must end before the node is ready.
@@ -54,7 +54,7 @@ pub struct Sample {
     /// Time since the node first became ready; `None` until then.
     pub ready_for: Option<Duration>,
     /// True if the node can't write: it [has a disk problem](Node::has_disk_problem), or has left its data directory to
-    /// a successor.
+    /// the new process of an upgrade.
     pub is_read_only: bool,
     leader_silence: Duration,
     taken_at: Instant,
@@ -80,26 +80,26 @@ impl Sample {
 }
 
 impl HealthSampler {
-    /// Takes the first sample. The node counts as unready once `stopping` is cancelled.
+    /// Takes the first sample. The node is unready before [`Self::run`] starts, and after `stopping` is cancelled.
     pub fn new(node: &Node, stopping: CancellationToken) -> Arc<Self> {
         Arc::new(Self {
             sample: ArcSwap::from_pointee(Sample::take(node, None)),
-            readiness: watch::Sender::new(readiness(node, Some("starting"))),
+            readiness: watch::Sender::new(current_readiness(node, Some("starting"))),
             stopping,
             is_frozen: Mutex::new(false),
-            steps: Mutex::default(),
+            startup_steps: Mutex::default(),
         })
     }
 
-    /// Keeps the node unready until the returned token is cancelled. `step` is the reason that callers see meanwhile.
-    pub fn delay_readiness(&self, step: &'static str) -> CancellationToken {
+    /// Keeps the node unready until the returned token is cancelled. Callers see `description` as the reason.
+    pub fn delay_readiness(&self, description: &'static str) -> CancellationToken {
         let done = CancellationToken::new();
-        self.steps.lock().push(StartupStep { description: step, done: done.clone() });
+        self.startup_steps.lock().push(StartupStep { description, done: done.clone() });
         done
     }
 
     fn pending_step(&self) -> Option<&'static str> {
-        self.steps.lock().iter().find(|step| !step.done.is_cancelled()).map(|step| step.description)
+        self.startup_steps.lock().iter().find(|step| !step.done.is_cancelled()).map(|step| step.description)
     }
 
     /// Returns the latest sample.
@@ -130,7 +130,7 @@ impl HealthSampler {
             if *is_frozen {
                 continue;
             }
-            let current = readiness(&node, self.pending_step());
+            let current = current_readiness(&node, self.pending_step());
             if current == Readiness::Ready {
                 first_ready_at.get_or_insert_with(Instant::now);
             }
@@ -156,7 +156,7 @@ pub async fn wait_for_start(mut readiness: watch::Receiver<Readiness>) {
 }
 
 /// Combines the readiness of the Raft node with the `pending` startup step.
-fn readiness(node: &Node, pending: Option<&str>) -> Readiness {
+fn current_readiness(node: &Node, pending: Option<&str>) -> Readiness {
     match node.unready_reason() {
         None => pending.map_or(Readiness::Ready, |step| Readiness::Unready(step.into())),
         Some(_) if node.is_stopping() => Readiness::Stopping,

@@ -5,7 +5,8 @@
 //! It also shares the [gaps](crate::gaps) that a node finds in its lookups.
 //!
 //! A node subscribes to each peer. The peer sends a snapshot of its state, then the message `Synced`, and then updates.
-//! An extension adds its own messages to the same streams. `live.proto` defines the messages.
+//! An extension adds its own messages to the same streams. `live.proto` defines the messages, and a *frame* is one
+//! encoded message. In an upgrade, the old process (the *predecessor*) sends such a stream to its *successor*.
 
 use crate::gaps::Gaps;
 use crate::health::{HealthSampler, SAMPLE_INTERVAL};
@@ -28,14 +29,14 @@ use tokio_util::sync::CancellationToken;
 
 /// Memory for the heartbeats that wait for one peer. It holds about 15,000 of them.
 const OUTBOX_BYTES: usize = 4 << 20;
-/// Maximum time by which the state of the previous process delays the subscriptions, and so the readiness.
+/// Maximum wait for [`Restore::restored`], which delays the subscriptions and thus the node's readiness.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A starting node updates the cluster time if that differs from the wall clock by more than this.
 const MAX_CLOCK_SKEW: Duration = Duration::from_millis(500);
 /// Time limit for updating the cluster time.
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval at which the recent and the sampled lookups are reviewed.
-const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which old lookups expire and gaps are shared.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The live state of the index service: the heartbeats of engines, the recent lookups and their gaps.
 pub(crate) struct IndexLiveState {
@@ -59,9 +60,9 @@ impl IndexLiveState {
     }
 
     /// Forgets old lookups, and shares the notable gaps of this node with its peers. Never returns.
-    pub(crate) async fn review_lookups(self: Arc<Self>) {
+    pub(crate) async fn expire_lookups_and_share_gaps(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(REVIEW_INTERVAL).await;
+            tokio::time::sleep(MAINTENANCE_INTERVAL).await;
             let now = Instant::now();
             self.lookups.expire(now);
             for gaps in self.gaps.evaluate(now) {
@@ -86,15 +87,16 @@ impl IndexLiveState {
 
     /// Stores a heartbeat beside the index. Returns false if the engine isn't registered with the heartbeat's epoch.
     fn record_heartbeat(&self, message: &Heartbeat) -> bool {
-        let Some(heartbeat) = &message.heartbeat else { return false };
-        let needs_lookups = heartbeat.needs_lookups;
+        let Some(request) = &message.heartbeat else { return false };
         let now_us = self.node.now_us();
         let stale_us = self.node.stale_ms().saturating_mul(1_000);
-        let (id, mut heartbeat) = engines::heartbeat(heartbeat, now_us.saturating_sub(message.age_us));
+        let (id, mut heartbeat) = engines::heartbeat(request, now_us.saturating_sub(message.age_us));
         // The engine's entries can't be more current than this node's index.
         heartbeat.current_us = heartbeat.current_us.min(now_us.saturating_sub(stale_us));
         let view = self.node.view();
-        if needs_lookups && let Some(summary) = view.engine(&id) {
+        if request.needs_lookups
+            && let Some(summary) = view.engine(&id)
+        {
             self.lookups.subscribe(&summary.engine.registration, Instant::now());
         }
         view.record_heartbeat(&id, heartbeat).is_ok()
@@ -140,16 +142,17 @@ fn encode(kind: Kind) -> Bytes {
     IndexUpdate { kind: Some(kind) }.encode_to_vec().into()
 }
 
-/// The step of a node's start in which it takes over the live state of its previous process. The tokens are
-/// one-shot signals between the node and the task that restores the state.
+/// The step of a node's start in which it takes over the live state of its predecessor.
+///
+/// The owner of this value waits for `caught_up`, reads `predecessor`, and cancels `restored`.
 pub struct Restore {
-    /// Cancelled when the index has caught up and the cluster time is current. Live state refers to registered engines
-    /// and has ages, so it must not be applied earlier.
+    /// The node cancels this once its index and the cluster time are current. Live state refers to registered engines
+    /// and contains relative times, so it must not be applied earlier.
     pub caught_up: CancellationToken,
-    /// The frames of the previous process, if that still runs. They must be read to their end, which also records the
+    /// The frames of the predecessor, if it still runs. They must be read to their end, which also records the
     /// heartbeats among them.
     pub predecessor: Option<Frames>,
-    /// To be cancelled when the state is restored. The node then subscribes to its peers.
+    /// Signals that the state is restored. The node then subscribes to its peers.
     pub restored: CancellationToken,
 }
 
@@ -163,10 +166,10 @@ impl Restore {
     }
 
     /// Restores a node without an extension, whose only live state is the heartbeats.
-    pub(crate) async fn heartbeats_only(self) {
+    pub(crate) async fn run_without_extension(self) {
         self.caught_up.cancelled().await;
         let mut frames = self.predecessor.unwrap_or_else(|| stream::empty().boxed());
-        // Reading a frame records it. Updates follow `Synced` until the previous process ends.
+        // Reading a frame records it. Updates follow `Synced` until the predecessor exits.
         while let Some(frame) = frames.next().await {
             if let Ok(IndexUpdate { kind: Some(Kind::Synced(_)) }) = IndexUpdate::decode(frame) {
                 self.restored.cancel();
@@ -181,7 +184,7 @@ impl Restore {
 pub(crate) struct LiveState {
     index_live: Arc<IndexLiveState>,
     extension: Option<Arc<dyn SharedState>>,
-    /// Cancelled when the state of the peers has arrived, or isn't waited for any longer.
+    /// Cancelled when the state of the peers has arrived, or the node has stopped waiting for it.
     synced: CancellationToken,
 }
 
@@ -212,15 +215,15 @@ impl LiveState {
         while !node.is_ready() {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
-        set_clock(&node).await;
+        sync_clock(&node).await;
         caught_up.cancel();
         _ = tokio::time::timeout(RESTORE_TIMEOUT, restored.cancelled()).await;
         links.run(NodePort(node), self).await;
     }
 
     /// Returns the state of this process and all its later updates, for the [`Restore`] of its successor.
-    pub(crate) fn updates_for_successor(&self, of_extension: Option<Frames>) -> Frames {
-        let extension_frames = of_extension.unwrap_or_else(|| index_only_frames(stream::pending().boxed()));
+    pub(crate) fn updates_for_successor(&self, extension_frames: Option<Frames>) -> Frames {
+        let extension_frames = extension_frames.unwrap_or_else(|| index_only_frames(stream::pending().boxed()));
         self.index_live.snapshot_and_updates(extension_frames)
     }
 }
@@ -231,8 +234,8 @@ fn index_only_frames(requests: Frames) -> Frames {
     // Peers ignore the origin of an index-only node.
     let synced = encode(Kind::Synced(Synced { origin: 0, is_index_only: true }));
     // Yields nothing, but keeps the stream open until the requests end.
-    let unanswered = requests.filter(|_| std::future::ready(false));
-    stream::iter([synced]).chain(unanswered).boxed()
+    let keep_open = requests.filter(|_| std::future::ready(false));
+    stream::iter([synced]).chain(keep_open).boxed()
 }
 
 impl SharedState for LiveState {
@@ -278,13 +281,13 @@ impl Subscription for PeerSubscription {
 }
 
 /// Brings the cluster time of a starting node up to date. If it jumped later, all live state would look overdue.
-async fn set_clock(node: &Node) {
+async fn sync_clock(node: &Node) {
     let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let is_skewed = wall.abs_diff(Duration::from_micros(node.now_us())) > MAX_CLOCK_SKEW;
     let has_leader = node.leader_silence() < CLOCK_TIMEOUT;
     if is_skewed
         && has_leader
-        && let Err(error) = node.set_clock(CLOCK_TIMEOUT).await
+        && let Err(error) = node.sync_clock(CLOCK_TIMEOUT).await
     {
         tracing::debug!(%error, "the cluster time will be set by the next log entry");
     }

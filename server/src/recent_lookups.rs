@@ -1,5 +1,5 @@
-//! Remembers the hashes of recent lookups, in which a producer can find the ancestors of a stored block: the blocks
-//! that precede it in its prompt.
+//! Remembers the hashes of recent lookups, so that a producer can *search* them for the ancestors of a stored block:
+//! the blocks that precede it in its prompt.
 //!
 //! A node remembers a lookup only while the producer of a registered engine *subscribes* to the lookup's [`Scope`]. The
 //! hashes stay in memory, within a limit for each tenant. A lookup takes no lock: it only adds to its tenant's
@@ -75,7 +75,7 @@ impl Lookup {
 struct Inbox {
     /// The scopes with a subscription, sorted.
     scopes: ArcSwap<Vec<Arc<Scope>>>,
-    queue: mpsc::Sender<Lookup>,
+    sender: mpsc::Sender<Lookup>,
     /// Memory of the queued lookups. It bounds the queue.
     queued_bytes: AtomicUsize,
 }
@@ -87,14 +87,15 @@ impl Inbox {
         let reserve = |queued: usize| Some(queued + lookup.bytes()).filter(|sum| *sum <= max_bytes);
         self.queued_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, reserve).map_err(|_| InboxFull)?;
         // This fails only if the tenant's last subscription has expired.
-        _ = self.queue.send(lookup);
+        _ = self.sender.send(lookup);
         Ok(())
     }
 }
 
 struct Tenant {
     inbox: Arc<Inbox>,
-    queue: mpsc::Receiver<Lookup>,
+    /// Receives the lookups that are queued in `inbox`.
+    receiver: mpsc::Receiver<Lookup>,
     /// Time of the latest subscription to each scope.
     subscribed_at: BTreeMap<Arc<Scope>, Instant>,
     /// The oldest first.
@@ -107,11 +108,11 @@ struct Tenant {
 
 impl Default for Tenant {
     fn default() -> Self {
-        let (sender, queue) = mpsc::channel();
-        let inbox = Arc::new(Inbox { scopes: ArcSwap::default(), queue: sender, queued_bytes: AtomicUsize::new(0) });
+        let (sender, receiver) = mpsc::channel();
+        let inbox = Arc::new(Inbox { scopes: ArcSwap::default(), sender, queued_bytes: AtomicUsize::new(0) });
         Self {
             inbox,
-            queue,
+            receiver,
             subscribed_at: BTreeMap::new(),
             lookups: VecDeque::new(),
             bytes: 0,
@@ -125,11 +126,11 @@ impl Tenant {
         self.inbox.scopes.store(Arc::new(self.subscribed_at.keys().cloned().collect()));
     }
 
-    /// Takes the lookups out of the queue, and evicts the oldest while they have expired or exceed `max_bytes`.
+    /// Takes the lookups out of the inbox, and evicts the oldest while they have expired or exceed `max_bytes`.
     /// `dropped` counts the lookups that are evicted before they expire.
-    fn drain_inbox(&mut self, max_bytes: usize, now: Instant, dropped: &AtomicU64) {
+    fn drain_and_evict(&mut self, max_bytes: usize, now: Instant, dropped: &AtomicU64) {
         let mut taken_bytes = 0;
-        for lookup in self.queue.try_iter() {
+        for lookup in self.receiver.try_iter() {
             taken_bytes += lookup.bytes();
             self.lookups.push_back(lookup);
         }
@@ -178,7 +179,7 @@ impl RecentLookups {
         search_lock
     }
 
-    /// Remembers a lookup if an engine of its scope needs it.
+    /// Remembers a lookup if its scope has a subscription.
     pub(crate) fn record<B: AsRef<[u8]>>(&self, request: &LookupRequest<'_, B>, now: Instant) {
         let inboxes = self.inboxes.load();
         let Some(inbox) = inboxes.get(request.tenant) else { return };
@@ -207,18 +208,18 @@ impl RecentLookups {
         let mut tenants = self.tenants.lock();
         let max_bytes = max_bytes_per_tenant(tenants.len());
         let Some(tenant) = tenants.get_mut(&engine.id.tenant) else { return Vec::new() };
-        tenant.drain_inbox(max_bytes, now, &self.dropped);
+        tenant.drain_and_evict(max_bytes, now, &self.dropped);
         let wanted = (engine.id.model.as_str(), engine.info.scheme.as_str());
         let matching = tenant.lookups.iter().filter(|lookup| lookup.scope.model_and_scheme() == wanted);
         matching.map(|lookup| lookup.prompt.clone()).collect()
     }
 
-    /// Forgets old lookups, and the scopes and tenants that no longer need any.
+    /// Forgets old lookups, and the scopes and tenants whose subscriptions have expired.
     pub(crate) fn expire(&self, now: Instant) {
         let mut tenants = self.tenants.lock();
         let max_bytes = max_bytes_per_tenant(tenants.len());
         for tenant in tenants.values_mut() {
-            tenant.drain_inbox(max_bytes, now, &self.dropped);
+            tenant.drain_and_evict(max_bytes, now, &self.dropped);
             tenant.subscribed_at.retain(|_, at| now <= *at + RETENTION);
             tenant.publish_scopes();
         }
@@ -268,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn remembers_only_requested_scopes_and_only_for_a_while() {
+    fn remembers_only_subscribed_scopes_and_only_for_a_while() {
         let recent = RecentLookups::default();
         let now = Instant::now();
         recent.record(&lookup("t", "m"), now);
@@ -280,7 +281,8 @@ mod tests {
         assert_eq!(recent.tenants.lock()["t"].lookups.len(), 1);
 
         recent.expire(now + 2 * RETENTION);
-        assert!(recent.inboxes.load().is_empty() && recent.tenants.lock().is_empty());
+        assert!(recent.inboxes.load().is_empty());
+        assert!(recent.tenants.lock().is_empty());
     }
 
     #[test]
@@ -291,12 +293,14 @@ mod tests {
         recent.subscribe(&engine("quiet"), now);
         recent.record(&lookup("quiet", "m"), now);
         let long = LookupRequest { block_hashes: &[[0; 8]; 10_000], ..lookup("busy", "m") };
+        let capacity = MAX_TENANT_BYTES / (size_of_val(long.block_hashes) + LOOKUP_OVERHEAD_BYTES);
+        // Each round overflows the inbox. The second also evicts the lookups of the first.
         for _ in 0..2 {
             for _ in 0..60 {
                 recent.record(&long, now);
             }
             assert!(recent.inboxes.load()["busy"].queued_bytes.load(Ordering::Relaxed) <= MAX_TENANT_BYTES);
-            assert_eq!(recent.prompts(&engine("busy"), now).len(), MAX_TENANT_BYTES / (80_000 + LOOKUP_OVERHEAD_BYTES));
+            assert_eq!(recent.prompts(&engine("busy"), now).len(), capacity);
         }
         assert_eq!(recent.prompts(&engine("quiet"), now).len(), 1);
         let kept = recent.prompts(&engine("busy"), now).len() as u64;

@@ -1,8 +1,8 @@
 //! Assembles the *findings*, the current problems that the status, the overview, the doctor and the metrics show.
 //!
 //! A node sends some findings in its status. This module derives the others from the list of members and from the
-//! counts of the engines. A *silent* voter is one that doesn't answer. A *public* finding is also shown to callers
-//! without a token.
+//! counts of the engines. A voter is *silent* if it doesn't answer, and an engine if it no longer reports. A *public*
+//! finding is also shown to callers without a token. `status` is always the status of the queried node.
 
 use crate::finding_codes as codes;
 use prefixd_proto::admin::{EngineCounts, ListMembersResponse, MemberStatus, StatusResponse};
@@ -45,7 +45,7 @@ pub fn of_cluster(status: &StatusResponse, list: &ListMembersResponse) -> Vec<Fi
     if let Some(outage) = outage(status, list, &voters) {
         findings.insert(0, outage);
     } else {
-        findings.extend(missing_voters(&voters, list));
+        findings.extend(silent_voters(&voters, list));
         findings.extend(list.members.iter().filter_map(member_behind));
         let unready = list.members.iter().filter(|member| member.ready == Some(false));
         findings.extend(unready.map(|member| unready_member(status, member)));
@@ -70,7 +70,7 @@ struct Voters<'a> {
 impl<'a> Voters<'a> {
     fn of(list: &'a ListMembersResponse) -> Self {
         let voters = list.members.iter().filter(|member| member.voter);
-        // Only the member itself reports its readiness.
+        // `ready` comes from the member itself, so it is present only if the member has answered.
         let (answering, silent) = voters.partition(|voter| voter.ready.is_some());
         Self { answering, silent }
     }
@@ -105,11 +105,12 @@ fn outage(status: &StatusResponse, list: &ListMembersResponse, voters: &Voters<'
     if voters.answering.len() < voters.quorum() {
         return Some(no_quorum(voters, list));
     }
-    let low: Vec<&MemberStatus> = voters.answering.iter().copied().filter(|voter| voter.low_disk_space).collect();
-    if voters.answering.len() - low.len() < voters.quorum() {
-        let problem = match low.as_slice() {
+    let low_on_space: Vec<&MemberStatus> =
+        voters.answering.iter().copied().filter(|voter| voter.low_disk_space).collect();
+    if voters.answering.len() - low_on_space.len() < voters.quorum() {
+        let problem = match low_on_space.as_slice() {
             [voter] => format!("the disk of {} is low on space", voter.name),
-            _ => format!("the disks of {} are low on space", name_all(&low)),
+            _ => format!("the disks of {} are low on space", name_all(&low_on_space)),
         };
         let fix = "free disk space on these nodes, or enlarge their volumes";
         return Some(Finding::new(Severity::WritesDown, codes::DISKS_FULL, problem, fix));
@@ -126,40 +127,42 @@ fn outage(status: &StatusResponse, list: &ListMembersResponse, voters: &Voters<'
 
 /// What is known about the process of a silent voter.
 #[derive(PartialEq)]
-enum Process {
+enum ProcessState {
     Stopped,
     Running,
     Unknown,
 }
 
-fn process_of(voter: &MemberStatus, list: &ListMembersResponse) -> Process {
+fn process_state(voter: &MemberStatus, list: &ListMembersResponse) -> ProcessState {
     // `cannot_call` lists only peers that are known to run.
     if list.members.iter().any(|other| other.cannot_call.contains(&voter.name)) {
-        return Process::Running;
+        return ProcessState::Running;
     }
+    // `unreachable` means that the voter neither answers nor refuses connections.
     let refuses_connections = !voter.unreachable;
     if refuses_connections {
-        return Process::Stopped;
+        return ProcessState::Stopped;
     }
     // A voter with a known staleness has answered the queried node, though not the leader.
-    if voter.stale_ms.is_some() { Process::Running } else { Process::Unknown }
+    if voter.stale_ms.is_some() { ProcessState::Running } else { ProcessState::Unknown }
 }
 
 /// Says how to make `needed` of the silent voters answer.
 fn fix_for_silent(silent: &[&MemberStatus], needed: usize, list: &ListMembersResponse) -> String {
-    let (stopped, cut_off): (Vec<&MemberStatus>, Vec<_>) =
-        silent.iter().partition(|voter| process_of(voter, list) == Process::Stopped);
-    let unknown: Vec<_> = silent.iter().copied().filter(|voter| process_of(voter, list) == Process::Unknown).collect();
+    let (stopped, maybe_running): (Vec<&MemberStatus>, Vec<_>) =
+        silent.iter().partition(|voter| process_state(voter, list) == ProcessState::Stopped);
+    let unknown: Vec<_> =
+        silent.iter().copied().filter(|voter| process_state(voter, list) == ProcessState::Unknown).collect();
     let mut steps = Vec::new();
     if !stopped.is_empty() {
-        steps.push(format!("start {}", name_any(&stopped, needed)));
+        steps.push(format!("start {}", name_choice(&stopped, needed)));
     }
     if !unknown.is_empty() {
         let verb = if unknown.len() == 1 { "runs" } else { "run" };
         steps.push(format!("check that {} {verb}", name_all(&unknown)));
     }
-    if !cut_off.is_empty() {
-        steps.push(format!("check the network from {} to {}", list.seen_by, name_all(&cut_off)));
+    if !maybe_running.is_empty() {
+        steps.push(format!("check the network from {} to {}", list.seen_by, name_all(&maybe_running)));
     }
     steps.join(", and ")
 }
@@ -171,26 +174,26 @@ fn has_wrong_disk(member: &MemberStatus) -> bool {
 }
 
 fn no_quorum(voters: &Voters<'_>, list: &ListMembersResponse) -> Finding {
-    let (intact, replaced): (Vec<&MemberStatus>, Vec<_>) =
+    let (intact, with_wrong_disk): (Vec<&MemberStatus>, Vec<_>) =
         voters.silent.iter().partition(|voter| !has_wrong_disk(voter));
-    let missing = voters.quorum() - voters.answering.len();
-    let (problem, fix) = match replaced.first() {
+    let needed = voters.quorum() - voters.answering.len();
+    let (problem, fix) = match with_wrong_disk.first() {
         // The voters with intact disks are too few for a quorum.
-        Some(first) if intact.len() < missing => {
+        Some(first) if intact.len() < needed => {
             let problem = format!("{}, and {} {}", voters.describe(), first.name, first.wrong_disk);
             let fix = format!(
                 "start {} with their original data directories; if the directories are lost, run \
                  `prefixd ctl recover --yes` on a surviving node",
-                name_all(&replaced)
+                name_all(&with_wrong_disk)
             );
             (problem, fix)
         }
-        _ => (voters.describe(), fix_for_silent(&intact, missing, list)),
+        _ => (voters.describe(), fix_for_silent(&intact, needed, list)),
     };
     Finding::new(Severity::WritesDown, codes::NO_QUORUM, problem, fix)
 }
 
-fn missing_voters(voters: &Voters<'_>, list: &ListMembersResponse) -> Option<Finding> {
+fn silent_voters(voters: &Voters<'_>, list: &ListMembersResponse) -> Option<Finding> {
     if voters.silent.is_empty() {
         return None;
     }
@@ -327,7 +330,7 @@ fn name_all(members: &[&MemberStatus]) -> String {
 }
 
 /// Names members of which `count` are needed: `n1 or n2`, or `2 of n1, n2, n3`.
-fn name_any(members: &[&MemberStatus], count: usize) -> String {
+fn name_choice(members: &[&MemberStatus], count: usize) -> String {
     match count {
         _ if count >= members.len() => name_all(members),
         1 => names(members).join(" or "),

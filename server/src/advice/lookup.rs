@@ -11,7 +11,7 @@ use prefixd_proto::inferencecache::LookupRouteRequest;
 use serde_json::Value;
 use std::num::NonZero;
 
-/// The fix for gaps in the entries of a registered engine.
+/// The fix for gaps in the entries of an engine that has registered with the index.
 pub(crate) const REGISTERED_GAP_FIX: &str = "check that the index and the tenant's quota aren't full, and that the \
     producer reports whole prompts; a sidecar that started beside a warm engine lacks the engine's offloaded blocks \
     until they return to the GPU";
@@ -22,18 +22,18 @@ pub(crate) const UNREGISTERED_GAP_FIX: &str =
 /// Explains the answer to a lookup, and the blocks of its prompt that the index lacks.
 pub fn advice(request: &LookupRouteRequest, response: &ExplainRouteResponse) -> String {
     let Some(gap) = response.gaps.first() else { return explain_outcome(request, response) };
-    let missing = format!(
+    let gap_advice = format!(
         "The replica {:?} holds block {} of the prompt, but the index lacks its block {}. To match such prompts, {}.",
         gap.replica_id,
         gap.deepest_block,
         gap.matched_blocks + 1,
         if gap.registered { REGISTERED_GAP_FIX } else { UNREGISTERED_GAP_FIX }
     );
-    // The gap is the cause of this gate, whose own advice would only guess.
+    // The gap explains why nothing matched, so the general advice for `NoMatch` is left out.
     if response.gate == Gate::NoMatch.as_str() {
-        return missing;
+        return gap_advice;
     }
-    format!("{} {missing}", explain_outcome(request, response))
+    format!("{} {gap_advice}", explain_outcome(request, response))
 }
 
 /// Says that the lookup matched, or which gate refused it.
@@ -50,7 +50,7 @@ fn explain_outcome(request: &LookupRouteRequest, response: &ExplainRouteResponse
 
 fn explain_gate(gate: Gate, request: &LookupRouteRequest, response: &ExplainRouteResponse) -> String {
     let LookupRouteRequest { tenant_id, model_id, hash_scheme, adapter_id, .. } = request;
-    let known = if response.known_names.is_empty() { "none".to_owned() } else { response.known_names.join(", ") };
+    let names = if response.known_names.is_empty() { "none".to_owned() } else { response.known_names.join(", ") };
     match gate {
         Gate::Timeout => "The lookup took too long.".into(),
         Gate::ReservedTenant => {
@@ -81,27 +81,27 @@ fn explain_gate(gate: Gate, request: &LookupRouteRequest, response: &ExplainRout
             request.block_hashes.len(),
             request.block_token_counts.len()
         ),
-        Gate::EmptyTenant => format!("The request has no tenant_id. Tenants in the index: {known}."),
-        Gate::EmptyModel => format!("The request has no model_id. Models of the tenant: {known}."),
-        Gate::EmptyHashScheme => format!("The request has no hash_scheme. Schemes of the model: {known}."),
+        Gate::EmptyTenant => format!("The request has no tenant_id. Tenants in the index: {names}."),
+        Gate::EmptyModel => format!("The request has no model_id. Models of the tenant: {names}."),
+        Gate::EmptyHashScheme => format!("The request has no hash_scheme. Schemes of the model: {names}."),
         Gate::UnknownTenant => {
-            format!("No engine reports for the tenant {tenant_id:?}. Tenants in the index: {known}.")
+            format!("No engine reports for the tenant {tenant_id:?}. Tenants in the index: {names}.")
         }
-        Gate::UnknownModel => format!("No engine reports the model {model_id:?} for this tenant. Its models: {known}."),
+        Gate::UnknownModel => format!("No engine reports the model {model_id:?} for this tenant. Its models: {names}."),
         Gate::UnknownHashScheme => {
-            format!("No engine reports hashes of the scheme {hash_scheme:?}. Schemes of the model: {known}.")
+            format!("No engine reports hashes of the scheme {hash_scheme:?}. Schemes of the model: {names}.")
         }
         Gate::UnknownAdapter => {
-            format!("No engine reports the adapter {adapter_id:?}. Adapters of the model: {}.", adapters(response))
+            format!("No engine reports the adapter {adapter_id:?}. Adapters of the model: {}.", list_adapters(response))
         }
         Gate::MinimumPrefixTokens => format!(
             "The request covers {} tokens, and minimum_prefix_tokens is {}. Lower the limit in the tenant's policy if \
              shorter prefixes are worth a hint.",
             response.tokens, response.minimum_prefix_tokens
         ),
-        Gate::NoMatch => no_match(response),
-        Gate::MinimumMatchedTokens => too_few_tokens(response),
-        Gate::RoutingFloor => low_score(response),
+        Gate::NoMatch => explain_no_match(response),
+        Gate::MinimumMatchedTokens => explain_too_few_tokens(response),
+        Gate::RoutingFloor => explain_low_score(response),
     }
 }
 
@@ -141,16 +141,16 @@ pub fn gate_label(gate: Gate) -> &'static str {
 }
 
 /// Lists the known adapters, of which one may be the base model.
-fn adapters(response: &ExplainRouteResponse) -> String {
+fn list_adapters(response: &ExplainRouteResponse) -> String {
     let names = response.known_names.iter().map(|name| if name.is_empty() { "none (the base model)" } else { name });
     names.collect::<Vec<_>>().join(", ")
 }
 
 /// Says why no replica holds the first block.
-fn no_match(response: &ExplainRouteResponse) -> String {
+fn explain_no_match(response: &ExplainRouteResponse) -> String {
     let blocks = i32::try_from(response.blocks).unwrap_or(i32::MAX);
     let block_tokens = response.tokens.checked_div(blocks).unwrap_or(0);
-    if let Some(advice) = block_size_mismatch(response, block_tokens) {
+    if let Some(advice) = explain_block_size_mismatch(response, block_tokens) {
         return advice;
     }
     if let Some(place) = response.known_elsewhere.first() {
@@ -186,7 +186,7 @@ fn no_match(response: &ExplainRouteResponse) -> String {
 ///
 /// The *registered* size is the one that engines declared, the *reported* size is inferred from the entries of the
 /// other replicas, and the *matching* size is the one with which the lookup's token ids would have matched.
-fn block_size_mismatch(response: &ExplainRouteResponse, block_tokens: i32) -> Option<String> {
+fn explain_block_size_mismatch(response: &ExplainRouteResponse, block_tokens: i32) -> Option<String> {
     let registered = NonZero::new(response.registered_block_tokens);
     let reported = NonZero::new(response.reported_block_tokens);
     if let Some(matching) = NonZero::new(response.matching_block_tokens) {
@@ -211,7 +211,7 @@ fn block_size_mismatch(response: &ExplainRouteResponse, block_tokens: i32) -> Op
 }
 
 /// Says why no match is long enough.
-fn too_few_tokens(response: &ExplainRouteResponse) -> String {
+fn explain_too_few_tokens(response: &ExplainRouteResponse) -> String {
     let matched = response.replicas.iter().map(|found| found.matched_tokens).max().unwrap_or(0);
     let reported = response.replicas.iter().map(|found| found.reported_tokens).max().unwrap_or(0);
     let problem = format!(
@@ -228,7 +228,7 @@ fn too_few_tokens(response: &ExplainRouteResponse) -> String {
 }
 
 /// Says why the best score is too low.
-fn low_score(response: &ExplainRouteResponse) -> String {
+fn explain_low_score(response: &ExplainRouteResponse) -> String {
     let Some(best) = response.replicas.first() else { return "The best score is too low.".into() };
     if best.distinguishing_power == 0.0 {
         return format!(
@@ -247,7 +247,7 @@ mod tests {
     use super::*;
     use prefixd_proto::admin::{ExplainedReplica, HashPlace};
 
-    /// Advice for a gate and a response that has some more fields.
+    /// Returns the advice for `response` with its gate set to `gate`.
     fn advice_for(gate: &str, response: ExplainRouteResponse) -> String {
         advice(&LookupRouteRequest::default(), &ExplainRouteResponse { gate: gate.into(), ..response })
     }
@@ -256,7 +256,8 @@ mod tests {
     fn each_gate_has_a_sentence() {
         for gate in Gate::ALL {
             let text = advice_for(gate.as_str(), ExplainRouteResponse::default());
-            assert!(text.ends_with('.') && !text.contains("  "), "{gate:?}: {text}");
+            assert!(text.ends_with('.'), "{gate:?}: {text}");
+            assert!(!text.contains("  "), "{gate:?}: {text}");
         }
         assert!(advice_for("new_gate", ExplainRouteResponse::default()).contains("same version as the node"));
     }

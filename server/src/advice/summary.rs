@@ -140,8 +140,10 @@ mod tests {
     use prefixd_proto::admin::MemberStatus;
     use prefixd_proto::finding::Code;
 
-    /// `n0+` is a ready voter, `n0-` an unready one, `n0!` a stopped one, `n0u!` an unreachable one, `n0x!` one whose
-    /// disk was replaced, `n0f+` one whose disk is full, `n0?+` a ready learner. The first is asked.
+    /// Builds the member list as n0 sees it. Each word is a name, optional marks, and a state:
+    ///
+    /// - Marks: `?` learner, `f` full disk, `x` replaced disk, `u` unreachable.
+    /// - States: `+` ready, `-` not ready, `!` no answer.
     fn list(leader: Option<u64>, members: &str) -> ListMembersResponse {
         let member = |(word, node_id): (&str, u64)| MemberStatus {
             node_id,
@@ -178,13 +180,14 @@ mod tests {
             (
                 None,
                 "n0+ n1u! n2u!",
-                "WRITES DOWN: 1 of 3 voters answers; check that n1 and n2 run, and check the network from n0 to n1 and n2",
+                "WRITES DOWN: 1 of 3 voters answers; check that n1 and n2 run, and check the network from n0 to \
+                 n1 and n2",
             ),
             (
                 Some(0),
                 "n0+ n1+ n2x!",
-                "DEGRADED: 2 of 3 voters answer, writes stop if another voter fails; n2 runs with an empty disk: its log says \
-                 whether it can join",
+                "DEGRADED: 2 of 3 voters answer, writes stop if another voter fails; n2 runs with an empty disk: \
+                 its log says whether it can join",
             ),
             (None, "n0+ n1!", "WRITES DOWN: 1 of 2 voters answers; start n1"),
             (None, "n0+ n1! n2! n3! n4!", "WRITES DOWN: 1 of 5 voters answers; start 2 of n1, n2, n3, n4"),
@@ -193,24 +196,28 @@ mod tests {
             (
                 None,
                 "n0+ n1x! n2x!",
-                "WRITES DOWN: 1 of 3 voters answers, and n1 runs with an empty disk; start n1 and n2 with their original data \
-                 directories; if the directories are lost, run `prefixd ctl recover --yes` on a surviving node",
+                "WRITES DOWN: 1 of 3 voters answers, and n1 runs with an empty disk; start n1 and n2 with their \
+                 original data directories; if the directories are lost, run `prefixd ctl recover --yes` on a \
+                 surviving node",
             ),
             (None, "n0+ n1x! n2!", "WRITES DOWN: 1 of 3 voters answers; start n2"),
             (
                 Some(0),
                 "n0+ n1f+ n2f+",
-                "WRITES DOWN: the disks of n1 and n2 are low on space; free disk space on these nodes, or enlarge their volumes",
+                "WRITES DOWN: the disks of n1 and n2 are low on space; free disk space on these nodes, or \
+                 enlarge their volumes",
             ),
             (
                 None,
                 "n0f+ n1f+ n2+",
-                "WRITES DOWN: the disks of n0 and n1 are low on space; free disk space on these nodes, or enlarge their volumes",
+                "WRITES DOWN: the disks of n0 and n1 are low on space; free disk space on these nodes, or \
+                 enlarge their volumes",
             ),
             (
                 None,
                 "n0f+ n1f+ n2f+",
-                "WRITES DOWN: the disks of n0, n1 and n2 are low on space; free disk space on these nodes, or enlarge their volumes",
+                "WRITES DOWN: the disks of n0, n1 and n2 are low on space; free disk space on these nodes, or \
+                 enlarge their volumes",
             ),
             (
                 Some(0),
@@ -220,44 +227,53 @@ mod tests {
         ] {
             assert_eq!(StatusSummary::of_cluster(&status, &list(leader, members)).to_string(), expected, "{members}");
         }
+    }
+
+    #[test]
+    fn names_the_disk_problem_of_a_ready_node() {
         let full_disk = StatusResponse {
             node_name: "n0".into(),
             ready: true,
             unready_reason: "the disk is full".into(),
             ..Default::default()
         };
-        let verdict = StatusSummary::of_cluster(&full_disk, &list(Some(1), "n0+ n1+ n2+"));
-        assert_eq!(verdict.to_string(), "DEGRADED: n0 is ready, but the disk is full");
+        let summary = StatusSummary::of_cluster(&full_disk, &list(Some(1), "n0+ n1+ n2+"));
+        assert_eq!(summary.to_string(), "DEGRADED: n0 is ready, but the disk is full");
+    }
+
+    #[test]
+    fn a_silent_leader_counts_as_no_leader() {
+        let status = StatusResponse::default();
         for leader in [None, Some(2)] {
-            let verdict = StatusSummary::of_cluster(&status, &list(leader, "n0+ n1+ n2!")).to_string();
-            assert!(verdict.starts_with("WRITES DOWN: no leader, although 2 of 3"), "{verdict}");
+            let summary = StatusSummary::of_cluster(&status, &list(leader, "n0+ n1+ n2!")).to_string();
+            assert!(summary.starts_with("WRITES DOWN: no leader, although 2 of 3"), "{summary}");
         }
     }
 
     #[test]
     fn names_the_cause_before_its_effects() {
-        let summary = |leader, members, change: fn(&mut MemberStatus)| {
+        let summarize = |leader, members, change: fn(&mut MemberStatus)| {
             let mut list = list(leader, members);
             change(&mut list.members[1]);
             StatusSummary::of_cluster(&StatusResponse::default(), &list)
         };
-        let stalled = summary(Some(0), "n0+ n1- n2+", |n1| {
+        let stalled = summarize(Some(0), "n0+ n1- n2+", |n1| {
             n1.write_pending_us = 30_000_000;
             n1.stale_ms = Some(28_000);
         });
         assert_eq!(code_names(&stalled), ["slow_disk", "node_behind", "node_not_ready"]);
         assert!(stalled.to_string().starts_with("DEGRADED: the disk of n1 is stalled"), "{stalled}");
-        let slow = summary(None, "n0+ n1+ n2+", |n1| n1.write_time_us = 500_000);
+        let slow = summarize(None, "n0+ n1+ n2+", |n1| n1.write_time_us = 500_000);
         assert_eq!(code_names(&slow), ["no_leader", "slow_disk"]);
-        let one_way = summary(Some(1), "n0+ n1+ n2!", |n1| n1.cannot_call = vec!["n2".into()]);
+        let one_way = summarize(Some(1), "n0+ n1+ n2!", |n1| n1.cannot_call = vec!["n2".into()]);
         assert!(one_way.to_string().starts_with("DEGRADED: n1 can't call n2,"), "{one_way}");
-        let cut_from_leader = summary(Some(0), "n0+ n1u! n2+", |n1| n1.stale_ms = Some(12_000));
+        let cut_from_leader = summarize(Some(0), "n0+ n1u! n2+", |n1| n1.stale_ms = Some(12_000));
         assert!(cut_from_leader.to_string().ends_with("fails; check the network from n0 to n1"));
         let mut cannot_call = list(None, "n0+ n1! n2!");
         cannot_call.members[0].cannot_call = vec!["n1".into()];
-        let verdict = StatusSummary::of_cluster(&StatusResponse::default(), &cannot_call).to_string();
-        assert!(verdict.ends_with("answers; start n2, and check the network from n0 to n1"), "{verdict}");
-        let healthy = summary(Some(0), "n0+ n1+ n2+", |n1| {
+        let summary = StatusSummary::of_cluster(&StatusResponse::default(), &cannot_call).to_string();
+        assert!(summary.ends_with("answers; start n2, and check the network from n0 to n1"), "{summary}");
+        let healthy = summarize(Some(0), "n0+ n1+ n2+", |n1| {
             n1.write_time_us = 20_000;
             n1.stale_ms = Some(700);
         });
@@ -268,10 +284,10 @@ mod tests {
     fn failures_of_clients_come_first_and_are_not_explained_in_public() {
         let finding = |severity, text| Finding::new(severity, Code::new(text, "A headline"), text, "").into();
         let findings = vec![finding(Severity::Degraded, "minor"), finding(Severity::Failing, "private")];
-        let verdict = StatusSummary::of(&StatusResponse { findings, ..Default::default() }, &list(None, "n0+ n1! n2!"));
-        assert_eq!(verdict.to_string(), "FAILING: private");
-        assert!(!verdict.public_explanation().contains("private"));
-        assert_eq!(code_names(&verdict), ["private", "no_quorum", "minor"]);
+        let summary = StatusSummary::of(&StatusResponse { findings, ..Default::default() }, &list(None, "n0+ n1! n2!"));
+        assert_eq!(summary.to_string(), "FAILING: private");
+        assert!(!summary.public_explanation().contains("private"));
+        assert_eq!(code_names(&summary), ["private", "no_quorum", "minor"]);
     }
 
     #[test]
@@ -299,57 +315,56 @@ mod tests {
             [(troubled, &["engines_silent", "engines_conflict"][..]), (EngineCounts::default(), &[])]
         {
             let status = StatusResponse { engines: Some(engines), ..Default::default() };
-            let verdict = StatusSummary::of(&status, &list(Some(0), "n0+ n1- n2f+ n3+ n4!"));
+            let summary = StatusSummary::of(&status, &list(Some(0), "n0+ n1- n2f+ n3+ n4!"));
             let of_cluster = ["voter_missing", "node_not_ready", "disk_problem"];
-            assert_eq!(code_names(&verdict), [&of_cluster, of_engines].concat());
+            assert_eq!(code_names(&summary), [&of_cluster, of_engines].concat());
         }
     }
 
     #[test]
     fn the_worst_problem_wins() {
-        let counts = |total, silent, leaving, conflicting| EngineCounts {
-            total,
-            silent,
-            leaving,
-            conflicting,
-            ..Default::default()
-        };
         for (members, engines, title, explanation) in [
-            ("n0+ n1+ n2+", counts(9, 0, 1, 0), "Healthy", "3 of 3 voters answer, n0 leads, 8 engines report."),
+            (
+                "n0+ n1+ n2+",
+                EngineCounts { total: 9, leaving: 1, ..Default::default() },
+                "Healthy",
+                "3 of 3 voters answer, n0 leads, 8 engines report.",
+            ),
             (
                 "n0+",
-                counts(0, 0, 0, 0),
+                EngineCounts::default(),
                 "No engine has reported its cache yet",
                 "1 of 1 voters answers, n0 leads, but no engine is known. Gateways can't route by cached prefixes.",
             ),
             (
                 "n0+ n1!",
-                counts(0, 0, 0, 0),
+                EngineCounts::default(),
                 "Too few nodes are reachable to accept reports",
                 "1 of 2 voters answers. Lookups are still answered, but from increasingly stale data.",
             ),
             (
                 "n0+ n1+ n2!",
-                counts(2, 2, 0, 0),
+                EngineCounts { total: 2, silent: 2, ..Default::default() },
                 "All engines have stopped reporting",
                 "The last reports of all 2 engines are too old. Gateways can't route by cached prefixes.",
             ),
             (
                 "n0+ n1+ n2!",
-                counts(2, 1, 0, 0),
+                EngineCounts { total: 2, silent: 1, ..Default::default() },
                 "A node is missing",
                 "2 of 3 voters answer, writes stop if another voter fails.",
             ),
             (
                 "n0+",
-                counts(3, 0, 0, 1),
+                EngineCounts { total: 3, conflicting: 1, ..Default::default() },
                 "Some engines have conflicting settings",
                 "Lookups can't match 1 of 3 engines.",
             ),
         ] {
             let status = StatusResponse { engines: Some(engines), ..Default::default() };
-            let verdict = StatusSummary::of(&status, &list(Some(0), members));
-            assert_eq!((verdict.title(), verdict.explanation().as_str()), (title, explanation));
+            let summary = StatusSummary::of(&status, &list(Some(0), members));
+            assert_eq!(summary.title(), title);
+            assert_eq!(summary.explanation(), explanation);
         }
     }
 }

@@ -1,6 +1,5 @@
 //! Authorization of calls on the internal HTTP port. A path accepts the tokens of its audience: those in the audience's
-//! token file, and those that the token reviewer accepts. Without token files and a reviewer every call is allowed; the
-//! configuration then requires a loopback address.
+//! token file, and those that the token reviewer accepts.
 
 use crate::auth::token_review::{Audience, ReviewError, ReviewResult, TokenReviewer};
 use crate::auth::token_set::TokenSet;
@@ -29,9 +28,10 @@ pub struct HttpTokens {
 }
 
 impl HttpTokens {
-    /// True if no token is required. The port then skips [`Self::authorize`], which would reject every call.
-    pub fn allows_everyone(&self) -> bool {
-        self.policy.is_none() && self.controller.is_none() && self.reviewer.is_none()
+    /// True if there is a token file or a reviewer. Otherwise no token is valid, and the port checks the origin of a
+    /// call instead of its token.
+    pub fn is_configured(&self) -> bool {
+        self.policy.is_some() || self.controller.is_some() || self.reviewer.is_some()
     }
 
     /// Checks the Authorization header of a call. Returns the name of the caller: the reviewed user, or the first

@@ -80,18 +80,18 @@ fn new_key(token: &str) -> Key {
 
 /// Adds the tenants and the options of a line to a key, and returns the number of tenants.
 fn add_line(key: &mut Key, text: &str) -> Result<usize, LineError> {
-    let mut words = Vec::new();
+    let mut tenant_words = Vec::new();
     for word in text.split_whitespace().take_while(|word| !word.starts_with('#')) {
         match word.split_once('=') {
             Some((option, value)) => set_option(key, option, value)?,
-            None => words.push(word),
+            None => tenant_words.push(word),
         }
     }
-    if words.is_empty() {
+    if tenant_words.is_empty() {
         return Err(LineError::NoTenant);
     }
     // The list may have spaces around its commas.
-    let list = words.join(" ");
+    let list = tenant_words.join(" ");
     for item in list.split(',') {
         grant(key, item.trim())?;
     }
@@ -173,34 +173,41 @@ mod tests {
     fn a_key_has_a_weight_and_a_priority() {
         let table = TenantTable::parse(b"a t weight=3 priority=7\nb t").unwrap();
         let [a, b] = ["a", "b"].map(|token| table.get(&token_hash(token)).unwrap());
-        assert_eq!((a.weight, a.priority, b.priority), (3, Some(7), Some(0)));
-        let single = TenantTable::parse(b"a t\nb report:t").unwrap();
-        assert!(a.has_rivals && !single.get(&token_hash("a")).unwrap().has_rivals);
-        for option in ["weight=0", "weight=1.5", "priority=256"] {
-            assert!(
-                TenantTable::parse(format!("a t {option}").as_bytes()).unwrap_err().to_string().contains("outside")
-            );
+        assert_eq!(a.weight, 3);
+        assert_eq!(a.priority, Some(7));
+        assert_eq!(b.priority, Some(0));
+    }
+
+    #[test]
+    fn only_clients_that_may_infer_are_rivals() {
+        for (content, has_rivals) in [("a t\nb t", true), ("a t\nb report:t", false)] {
+            let table = TenantTable::parse(content.as_bytes()).unwrap();
+            assert_eq!(table.get(&token_hash("a")).unwrap().has_rivals, has_rivals, "{content}");
         }
     }
 
     #[test]
-    fn a_prefix_gives_one_right() {
+    fn a_named_right_replaces_the_default_rights_for_one_tenant() {
         let table = TenantTable::parse(b"gateway lookup:*\nsidecar report:t,u").unwrap();
-        let rights =
-            |token, tenant| [Right::Lookup, Right::Report].map(|right| allows(&table, token, tenant, right).unwrap());
-        assert_eq!(
-            [rights("gateway", "t"), rights("sidecar", "t"), rights("sidecar", "u")],
-            [[true, false], [false, true], [true, true]]
-        );
+        assert_eq!(allows(&table, "gateway", "t", Right::Lookup), Some(true));
+        assert_eq!(allows(&table, "gateway", "t", Right::Report), Some(false));
+        assert_eq!(allows(&table, "sidecar", "t", Right::Lookup), Some(false));
+        assert_eq!(allows(&table, "sidecar", "t", Right::Report), Some(true));
+        assert_eq!(allows(&table, "sidecar", "u", Right::Lookup), Some(true));
+        assert_eq!(allows(&table, "sidecar", "u", Right::Report), Some(true));
     }
 
     #[test]
     fn tokens_with_the_same_name_are_one_client() {
         let table = TenantTable::parse(b"a t name=x salt=s\nb infer:t name=x engines=own\nc infer:t\nd t").unwrap();
         let [a, b, c, d] = ["a", "b", "c", "d"].map(|token| table.get(&token_hash(token)).unwrap());
-        assert!(a.client == b.client && c.client != d.client);
-        assert_eq!((&*a.name, &*c.name, a.salt.as_deref()), ("x", "t", Some("s")));
-        assert!(a.shares_engines && !b.shares_engines);
+        assert_eq!(a.client, b.client);
+        assert_ne!(c.client, d.client);
+        assert_eq!(&*a.name, "x");
+        assert_eq!(&*c.name, "t");
+        assert_eq!(a.salt.as_deref(), Some("s"));
+        assert!(a.shares_engines);
+        assert!(!b.shares_engines);
     }
 
     #[test]
@@ -212,6 +219,9 @@ mod tests {
             ("secret name=a", "line 1 has no tenant"),
             ("a t secret=1", "line 1 has an invalid option"),
             ("a t salt=", "line 1 has an invalid option"),
+            ("a t weight=0", "a weight outside"),
+            ("a t weight=1.5", "a weight outside"),
+            ("a t priority=256", "a priority outside"),
             ("a metrics:t", "metrics:*"),
             ("a metric:*", "unknown right"),
             ("a Admin:t", "unknown right"),
@@ -220,7 +230,8 @@ mod tests {
             ("a # t", "has no tenant"),
         ] {
             let error = TenantTable::parse(content.as_bytes()).unwrap_err().to_string();
-            assert!(error.contains(part) && !error.contains("secret"), "{error}");
+            assert!(error.contains(part), "{error}");
+            assert!(!error.contains("secret"), "{error}");
         }
     }
 }

@@ -61,8 +61,11 @@ mod tests {
             (b"\xff", "UTF-8"),
         ] {
             let error = TokenSet::parse(content).unwrap_err().to_string();
-            assert!(error.contains(part) && !error.contains("ret"), "{error}");
+            assert!(error.contains(part), "{error}");
+            // Both invalid tokens end in "ret".
+            assert!(!error.contains("ret"), "{error}");
         }
-        assert!(TokenSet::parse("t\n".repeat(MAX_TOKENS + 1).as_bytes()).is_err());
+        let error = TokenSet::parse("t\n".repeat(MAX_TOKENS + 1).as_bytes()).unwrap_err();
+        assert_eq!(error, TokenFileError::TooManyTokens { max_tokens: MAX_TOKENS });
     }
 }

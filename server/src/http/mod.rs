@@ -30,10 +30,10 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use tower_http::trace::TraceLayer;
 
-/// Maximum size of the metrics pages that clients haven't read yet.
-const UNSENT_PAGE_BYTES: usize = 8 << 20;
+/// Maximum size of the metrics pages that aren't sent yet.
+const MAX_UNSENT_BYTES: usize = 8 << 20;
 /// One page is charged at most this much, so that a page of any size can be scraped.
-const MAX_PAGE_CHARGE: usize = UNSENT_PAGE_BYTES / 4;
+const MAX_PAGE_CHARGE: usize = MAX_UNSENT_BYTES / 4;
 
 #[derive(Copy, Clone)]
 enum MetricsFormat {
@@ -69,7 +69,7 @@ struct PublicState {
     loaded: Arc<OnceLock<LoadedNode>>,
     prometheus: MetricsPages,
     openmetrics: MetricsPages,
-    /// Bytes of unread pages by client. Clients whose address is unknown share the key `None`.
+    /// Bytes of unsent pages by client. Clients whose address is unknown share the key `None`.
     unsent_pages: Budget<Option<IpAddr>>,
 }
 
@@ -78,16 +78,16 @@ type MetricsPages = SingleFlight<Result<Bytes, fmt::Error>>;
 
 /// Routes of the public port, which listens on `listen_ip`. `loaded` is set when the node has loaded its state.
 pub fn public(loaded: Arc<OnceLock<LoadedNode>>, overviews: Arc<Overviews>, listen_ip: IpAddr) -> Router {
-    let refuse_other_sites = map_request(move |request: Request| async move {
-        // The health checks reveal no data, and probes may call them under any host name.
-        if request.uri().path() == "/metrics"
-            && let Err(error) = same_site::check(request.headers(), listen_ip)
-        {
-            return Err((StatusCode::FORBIDDEN, error.to_string()));
-        }
-        Ok(request)
-    });
-    with_spans(health_and_metrics(loaded).layer(refuse_other_sites).merge(page::summary_routes(overviews)))
+    let site_check = map_request(move |request: Request| std::future::ready(refuse_other_sites(request, listen_ip)));
+    with_spans(health_and_metrics(loaded).layer(site_check).merge(page::summary_routes(overviews)))
+}
+
+/// Refuses cross-site requests for /metrics. The health checks reveal no data, and may be called under any host name.
+fn refuse_other_sites(request: Request, listen_ip: IpAddr) -> Result<Request, (StatusCode, String)> {
+    if request.uri().path() == "/metrics" {
+        same_site::check(request.headers(), listen_ip).map_err(|error| (StatusCode::FORBIDDEN, error.to_string()))?;
+    }
+    Ok(request)
 }
 
 /// The routes that an extension's ports may have too. `/health` is for load balancers that were set up for an engine.
@@ -100,7 +100,7 @@ pub fn health_and_metrics(loaded: Arc<OnceLock<LoadedNode>>) -> Router {
         .route("/health", get(ready))
         .route("/readyz", get(ready))
         .route("/metrics", get(metrics))
-        .with_state(PublicState { loaded, prometheus, openmetrics, unsent_pages: Budget::shared(UNSENT_PAGE_BYTES) })
+        .with_state(PublicState { loaded, prometheus, openmetrics, unsent_pages: Budget::shared(MAX_UNSENT_BYTES) })
 }
 
 /// Opens a span for each request. Responses with status 503 are normal while a node starts and aren't logged as errors.

@@ -55,8 +55,9 @@ pub struct Overviews {
     loaded: Arc<OnceLock<LoadedNode>>,
     metrics: Arc<Metrics>,
     events: parking_lot::Mutex<Events>,
-    recent: Mutex<Option<Cached>>,
-    hour: Mutex<Option<Cached>>,
+    // One cache for each `Window`. The locks are asynchronous, because they are held during a build.
+    recent_cache: Mutex<Option<Cached>>,
+    hour_cache: Mutex<Option<Cached>>,
 }
 
 impl Overviews {
@@ -66,8 +67,8 @@ impl Overviews {
             loaded,
             metrics,
             events: parking_lot::Mutex::default(),
-            recent: Mutex::default(),
-            hour: Mutex::default(),
+            recent_cache: Mutex::default(),
+            hour_cache: Mutex::default(),
         })
     }
 
@@ -94,11 +95,11 @@ impl Overviews {
     /// The node is still loading its state, or the build failed.
     pub async fn latest(self: &Arc<Self>, window: Window) -> Result<EncodedOverview, OverviewError> {
         let node = &self.loaded()?.node;
-        let mut latest = match window {
-            Window::Recent => self.recent.lock().await,
-            Window::Hour => self.hour.lock().await,
+        let mut cache = match window {
+            Window::Recent => self.recent_cache.lock().await,
+            Window::Hour => self.hour_cache.lock().await,
         };
-        if let Some(Cached { built_at, overview }) = &*latest
+        if let Some(Cached { built_at, overview }) = &*cache
             && built_at.elapsed() < MAX_AGE
         {
             return Ok(overview.clone());
@@ -107,7 +108,7 @@ impl Overviews {
         let overviews = Arc::clone(self);
         // Thousands of engines take some milliseconds, and one thread serves both HTTP ports.
         let overview = tokio::task::spawn_blocking(move || overviews.build(&members, activity, window)).await??;
-        *latest = Some(Cached { built_at: Instant::now(), overview: overview.clone() });
+        *cache = Some(Cached { built_at: Instant::now(), overview: overview.clone() });
         Ok(overview)
     }
 
@@ -200,7 +201,7 @@ fn engine_rows(replicas: Vec<ReplicaStatus>, now_us: u64) -> Vec<EngineRow> {
 fn engine_row(replica: ReplicaStatus, now_us: u64) -> EngineRow {
     let ReplicaStatus { id, scheme, entries, stats, engine } = replica;
     let status = engine.as_ref().map(|engine| engine.state.status);
-    let state = match status {
+    let status_name = match status {
         Some(EngineStatus::Active) => "active",
         Some(EngineStatus::Silent) => "silent",
         Some(EngineStatus::Leaving) => "leaving",
@@ -209,23 +210,24 @@ fn engine_row(replica: ReplicaStatus, now_us: u64) -> EngineRow {
     let stats_at_us = stats.map(|timed| timed.at_us);
     let last_report_us = engine.as_ref().map(|engine| engine.state.last_report_us).or(stats_at_us);
     // The load of an engine that doesn't report any more is unknown.
-    let stats = match status {
+    let current_stats = match status {
         Some(EngineStatus::Silent | EngineStatus::Leaving) => None,
         Some(EngineStatus::Active) | None => stats.map(|timed| timed.stats),
     };
+    // An unregistered replica has an empty `info`, so its hash scheme is taken from the index.
     let (info, conflict) =
         engine.map(|summary| (summary.engine.registration.info, summary.conflict)).unwrap_or_default();
     EngineRow {
         tenant: id.tenant,
         model: id.model,
         replica: id.replica,
-        state: state.to_owned(),
+        state: status_name.to_owned(),
         address: info.address,
         hash_scheme: if info.scheme.is_empty() { scheme.as_ref().to_owned() } else { info.scheme },
-        running: stats.and_then(|stats| stats.load.running_requests),
-        waiting: stats.and_then(|stats| stats.load.waiting_requests),
-        kv_usage: stats.and_then(|stats| stats.load.kv_usage),
-        hit_rate: stats.map(|stats| stats.hit_rate),
+        running: current_stats.and_then(|stats| stats.load.running_requests),
+        waiting: current_stats.and_then(|stats| stats.load.waiting_requests),
+        kv_usage: current_stats.and_then(|stats| stats.load.kv_usage),
+        hit_rate: current_stats.map(|stats| stats.hit_rate),
         blocks: entries,
         last_report_s: last_report_us.map(|at_us| now_us.saturating_sub(at_us) / 1_000_000),
         conflict,
@@ -247,10 +249,13 @@ mod tests {
             stats: None,
             engine: None,
         };
-        for (name_bytes, listed) in [(8, MAX_ENGINES), (2_048 - "tmvllm".len(), MAX_NAME_BYTES / 2_048)] {
+        let long_row_bytes = 2_048;
+        // The tenant, the model and the hash scheme count towards the limit too.
+        let long_name_bytes = long_row_bytes - ["t", "m", "vllm"].concat().len();
+        for (name_bytes, expected_rows) in [(8, MAX_ENGINES), (long_name_bytes, MAX_NAME_BYTES / long_row_bytes)] {
             let replicas = (0..5_000).map(|n| replica(format!("{n:0name_bytes$}"))).collect();
             let rows = engine_rows(replicas, 0);
-            assert_eq!(rows.len(), listed);
+            assert_eq!(rows.len(), expected_rows);
             assert!(serde_json::to_vec(&rows).unwrap().len() < 8 << 20);
         }
     }

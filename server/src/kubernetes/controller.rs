@@ -2,7 +2,7 @@
 //! A new leader relists the resources, so that it never applies an older state than its predecessor.
 
 use crate::http::internal::snapshot::{self, Document};
-use crate::kubernetes::resources::{self, Outcome, Outcomes};
+use crate::kubernetes::resources::{self, ObjectOutcome, Outcome, Outcomes};
 use crate::kubernetes::watch::{Failures, watch_objects};
 use crate::time_format::rfc3339;
 use futures::StreamExt;
@@ -20,8 +20,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// How often leadership is checked, and a failed proposal is repeated.
-const TICK: Duration = Duration::from_millis(500);
+/// Time between two checks of the leadership.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Time after which a failed proposal is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Time for the watches to deliver the statuses that were just written, so that they aren't written again.
 const WATCH_DELAY: Duration = Duration::from_millis(500);
 /// Minimum time between two scans of the index for the totals.
@@ -30,8 +32,8 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 const SCAN_INTERVAL_FACTOR: u32 = 50;
 /// Time limit of a call to the API server.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Name of the CacheIndex.
-const INDEX_NAME: &str = "cluster-default";
+/// Name of the only CacheIndex, the resource whose status shows the totals of the index.
+const CACHE_INDEX_NAME: &str = "cluster-default";
 /// Maximum number of replicas, and of tenants, in the CacheIndex. The API server limits the size of an object.
 const MAX_ROWS: usize = 2_000;
 
@@ -55,13 +57,13 @@ pub(super) async fn run(client: Client, node: Node, node_name: String, failures:
     let controller = Controller { client, node, node_name, failures };
     loop {
         while !controller.node.leads() {
-            tokio::time::sleep(TICK).await;
+            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
         }
-        let (sender, receiver) = watch::channel(Outcomes::default());
+        let (outcomes_tx, outcomes_rx) = watch::channel(Outcomes::default());
         tokio::select! {
             () = controller.leadership_lost() => {}
-            () = controller.apply_resources(sender) => {}
-            () = controller.write_statuses(receiver) => {}
+            () = controller.apply_resources(outcomes_tx) => {}
+            () = controller.write_statuses(outcomes_rx) => {}
         }
     }
 }
@@ -69,7 +71,7 @@ pub(super) async fn run(client: Client, node: Node, node_name: String, failures:
 impl Controller {
     async fn leadership_lost(&self) {
         while self.node.leads() {
-            tokio::time::sleep(TICK).await;
+            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
         }
     }
 
@@ -92,15 +94,19 @@ impl Controller {
             tokio::select! {
                 list = policy_lists.next() => policies = list,
                 list = tenant_lists.next() => tenants = list,
-                () = tokio::time::sleep(TICK), if must_retry => {}
+                () = tokio::time::sleep(RETRY_DELAY), if must_retry => {}
             }
             let (Some(policies), Some(tenants)) = (&policies, &tenants) else { continue };
             let (set, outcomes) = resources::policy_set(policies, tenants);
-            // An equal set is proposed too, because the view lacks the proposals that are not applied yet.
+            // Propose even a set that seems unchanged: an earlier proposal may still be pending, and would replace it.
             let is_change = self.node.view().policies() != set;
             let proposed = self.node.propose(Command::SetPolicy(set)).await;
-            if is_change && let Ok(index) = proposed {
-                tracing::info!(target: audit::TARGET, index, "replaced the policies by the resources in Kubernetes");
+            if is_change && let Ok(log_index) = proposed {
+                tracing::info!(
+                    target: audit::TARGET,
+                    index = log_index,
+                    "replaced the policies by the resources in Kubernetes"
+                );
             }
             self.failures.record("apply the CachePolicy and CacheTenant resources", &proposed);
             must_retry = proposed.is_err();
@@ -115,17 +121,18 @@ impl Controller {
         let mut scans = Scans { next_at: Instant::now(), entries_by_tenant: BTreeMap::new(), written_status: None };
         loop {
             if Instant::now() >= scans.next_at {
-                self.scan_index(&mut scans).await;
+                self.refresh_cache_index(&mut scans).await;
             }
             let current = outcomes.borrow_and_update().clone();
             self.write_outcomes(&current, &scans.entries_by_tenant).await;
             tokio::time::sleep(WATCH_DELAY).await;
+            // Wait for new outcomes or the next scan, whichever comes first.
             _ = tokio::time::timeout_at(scans.next_at.into(), outcomes.changed()).await;
         }
     }
 
     /// Scans the index, schedules the next scan, and writes the status of the CacheIndex if it has changed.
-    async fn scan_index(&self, scans: &mut Scans) {
+    async fn refresh_cache_index(&self, scans: &mut Scans) {
         let view = self.node.view();
         let started = Instant::now();
         let scanned = tokio::task::spawn_blocking(move || snapshot::document(&view.summary())).await;
@@ -135,11 +142,11 @@ impl Controller {
 
         scans.entries_by_tenant =
             document.tenants.iter().map(|tenant| (tenant.tenant_id.clone(), tenant.index_entries)).collect();
-        let status = index_status(&document);
+        let status = cache_index_status(&document);
         if scans.written_status.as_ref() == Some(&status) {
             return;
         }
-        let written = with_timeout(self.write_index(status.clone())).await;
+        let written = with_timeout(self.write_cache_index(status.clone())).await;
         self.failures.record("write the CacheIndex", &written);
         if written.is_ok() {
             scans.written_status = Some(status);
@@ -148,12 +155,12 @@ impl Controller {
 
     async fn write_outcomes(&self, outcomes: &Outcomes, entries_by_tenant: &BTreeMap<String, u64>) {
         let policy_kind = resources::policy_kind();
-        for (policy, outcome) in &outcomes.policies {
-            let status = ready_status(policy, outcome, self.node.now_us());
-            self.write_status_if_changed(&policy_kind, policy, &status).await;
+        for ObjectOutcome { object, outcome } in &outcomes.policies {
+            let status = ready_status(object, outcome, self.node.now_us());
+            self.write_status_if_changed(&policy_kind, object, &status).await;
         }
         let tenant_kind = resources::tenant_kind();
-        for (object, outcome) in &outcomes.tenants {
+        for ObjectOutcome { object, outcome } in &outcomes.tenants {
             let entries = match outcome {
                 Outcome::Applied { tenant } => entries_by_tenant.get(tenant).copied().unwrap_or(0),
                 Outcome::Invalid { .. } | Outcome::Duplicate { .. } => 0,
@@ -174,16 +181,16 @@ impl Controller {
     }
 
     /// Writes the status of the CacheIndex, and creates the object if it doesn't exist.
-    async fn write_index(&self, mut status: Value) -> kube::Result<()> {
+    async fn write_cache_index(&self, mut status: Value) -> kube::Result<()> {
         let kind = resources::index_kind();
         let api = Api::all_with(self.client.clone(), &kind);
         status["lastUpdated"] = rfc3339(self.node.now_us()).into();
         status["observedServer"] = self.node_name.as_str().into();
-        match patch_status(&api, INDEX_NAME, &status).await {
+        match patch_status(&api, CACHE_INDEX_NAME, &status).await {
             Err(kube::Error::Api(error)) if error.code == StatusCode::NOT_FOUND.as_u16() => {
-                let object = DynamicObject::new(INDEX_NAME, &kind).data(json!({"spec": {}}));
+                let object = DynamicObject::new(CACHE_INDEX_NAME, &kind).data(json!({"spec": {}}));
                 api.create(&PostParams::default(), &object).await?;
-                patch_status(&api, INDEX_NAME, &status).await
+                patch_status(&api, CACHE_INDEX_NAME, &status).await
             }
             result => result,
         }
@@ -224,7 +231,7 @@ fn ready_status(object: &DynamicObject, outcome: &Outcome, now_us: u64) -> Value
 }
 
 /// Builds the status of the CacheIndex, without `lastUpdated` and `observedServer`.
-fn index_status(document: &Document) -> Value {
+fn cache_index_status(document: &Document) -> Value {
     // The schema requires unique ids, but replicas of different tenants may share an id. The last one is listed.
     let by_id: BTreeMap<_, _> = document.replicas.iter().map(|replica| (&replica.replica_id, replica)).collect();
     let replicas = by_id.into_values().take(MAX_ROWS).map(|replica| {

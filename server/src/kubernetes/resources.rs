@@ -49,6 +49,7 @@ pub fn spec<T: DeserializeOwned>(object: &DynamicObject) -> serde_json::Result<T
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct PolicySpec {
+    /// The schema allows only "LRU" and "LFU". A policy document spells them in lower case.
     eviction: Option<String>,
     #[serde(rename = "evictionTTL")]
     eviction_ttl: Option<String>,
@@ -56,6 +57,7 @@ struct PolicySpec {
     minimum_matched_tokens: Option<u32>,
     routing_floor_score: Option<String>,
     lookup_timeout_ms: Option<u32>,
+    /// The schema allows only "Enabled", the default, and "Disabled".
     affinity_routing: Option<String>,
     strategy: Option<Value>,
 }
@@ -103,30 +105,43 @@ pub(super) enum Outcome {
     Duplicate { older: String },
 }
 
-/// Objects of one kind, each with its outcome.
-type ObjectOutcomes = Vec<(Arc<DynamicObject>, Outcome)>;
+/// An object and its outcome.
+#[derive(Clone)]
+pub(super) struct ObjectOutcome {
+    pub(super) object: Arc<DynamicObject>,
+    pub(super) outcome: Outcome,
+}
+
+/// The value that an object sets for a tenant.
+struct TenantValue<T> {
+    tenant: String,
+    value: T,
+}
 
 /// The outcomes of all CachePolicy and CacheTenant objects.
 #[derive(Clone, Default)]
 pub(super) struct Outcomes {
-    pub(super) policies: ObjectOutcomes,
-    pub(super) tenants: ObjectOutcomes,
+    pub(super) policies: Vec<ObjectOutcome>,
+    pub(super) tenants: Vec<ObjectOutcome>,
 }
 
 /// Converts all CachePolicy and CacheTenant objects to a policy set.
-pub(super) fn policy_set(policies: &[Arc<DynamicObject>], tenants: &[Arc<DynamicObject>]) -> (PolicySet, Outcomes) {
-    let (policies, policy_outcomes) = oldest_by_tenant(policies, tenant_policy);
-    let (quotas, tenant_outcomes) = oldest_by_tenant(tenants, tenant_quota);
-    let quotas = quotas.into_iter().filter_map(|(tenant, quota)| Some((tenant, quota?))).collect();
+pub(super) fn policy_set(
+    policy_objects: &[Arc<DynamicObject>],
+    tenant_objects: &[Arc<DynamicObject>],
+) -> (PolicySet, Outcomes) {
+    let (policies, policy_outcomes) = oldest_by_tenant(policy_objects, tenant_policy);
+    let (optional_quotas, tenant_outcomes) = oldest_by_tenant(tenant_objects, tenant_quota);
+    let quotas = optional_quotas.into_iter().filter_map(|(tenant, quota)| Some((tenant, quota?))).collect();
     (PolicySet { policies, quotas }, Outcomes { policies: policy_outcomes, tenants: tenant_outcomes })
 }
 
-/// Returns the value of each tenant's oldest valid object. `convert` returns the tenant and the value of an object.
+/// Returns the value of each tenant's oldest valid object, and the outcomes of all objects, the oldest first.
 /// Objects that are being deleted are ignored.
 fn oldest_by_tenant<T>(
     objects: &[Arc<DynamicObject>],
-    convert: fn(&DynamicObject) -> Result<(String, T), SpecError>,
-) -> (BTreeMap<String, T>, ObjectOutcomes) {
+    convert: fn(&DynamicObject) -> Result<TenantValue<T>, SpecError>,
+) -> (BTreeMap<String, T>, Vec<ObjectOutcome>) {
     let mut objects = objects.to_vec();
     objects.retain(|object| object.metadata.deletion_timestamp.is_none());
     objects.sort_by_cached_key(|object| (object.creation_timestamp(), qualified_name(object)));
@@ -136,7 +151,7 @@ fn oldest_by_tenant<T>(
     for object in objects {
         let outcome = match convert(&object) {
             Err(error) => Outcome::Invalid { message: error.to_string() },
-            Ok((tenant, value)) => match applied_names.get(&tenant) {
+            Ok(TenantValue { tenant, value }) => match applied_names.get(&tenant) {
                 Some(older) => Outcome::Duplicate { older: older.clone() },
                 None => {
                     applied_names.insert(tenant.clone(), qualified_name(&object));
@@ -145,7 +160,7 @@ fn oldest_by_tenant<T>(
                 }
             },
         };
-        outcomes.push((object, outcome));
+        outcomes.push(ObjectOutcome { object, outcome });
     }
     (values, outcomes)
 }
@@ -155,7 +170,7 @@ fn qualified_name(object: &DynamicObject) -> String {
 }
 
 /// Converts a CachePolicy through a policy document, so that both are validated by the same rules.
-fn tenant_policy(object: &DynamicObject) -> Result<(String, TenantPolicy), SpecError> {
+fn tenant_policy(object: &DynamicObject) -> Result<TenantValue<TenantPolicy>, SpecError> {
     let spec: PolicySpec = spec(object)?;
     let ttl_ns = spec.eviction_ttl.as_deref().map(parse_ttl_ns).transpose()?;
     let floor_score = spec.routing_floor_score.as_deref().map(parse_floor_score).transpose()?;
@@ -173,7 +188,8 @@ fn tenant_policy(object: &DynamicObject) -> Result<(String, TenantPolicy), SpecE
     let document = json!({"version": DOCUMENT_VERSION, "policies": [policy]});
     let mut set = policy::decode(document.to_string().as_bytes())?;
     // The decoder skips a policy without a namespace.
-    set.policies.pop_first().ok_or(SpecError::NoNamespace)
+    let (tenant, value) = set.policies.pop_first().ok_or(SpecError::NoNamespace)?;
+    Ok(TenantValue { tenant, value })
 }
 
 fn parse_ttl_ns(text: &str) -> Result<i64, SpecError> {
@@ -189,7 +205,7 @@ fn parse_floor_score(text: &str) -> Result<f64, SpecError> {
 }
 
 /// Converts a CacheTenant to its tenant and its maximum number of entries, if it has a limit.
-fn tenant_quota(object: &DynamicObject) -> Result<(String, Option<u64>), SpecError> {
+fn tenant_quota(object: &DynamicObject) -> Result<TenantValue<Option<u64>>, SpecError> {
     let TenantSpec { tenant_id, quota } = spec(object)?;
     if tenant_id == RESERVED_TENANT {
         return Err(SpecError::ReservedTenant);
@@ -197,7 +213,7 @@ fn tenant_quota(object: &DynamicObject) -> Result<(String, Option<u64>), SpecErr
     if tenant_id.is_empty() || tenant_id.len() > MAX_ID_BYTES {
         return Err(SpecError::TenantIdLength);
     }
-    Ok((tenant_id, quota.and_then(|quota| quota.max_index_entries)))
+    Ok(TenantValue { tenant: tenant_id, value: quota.and_then(|quota| quota.max_index_entries) })
 }
 
 #[cfg(test)]
@@ -211,36 +227,54 @@ mod tests {
         Arc::new(serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap())
     }
 
+    fn applied(tenant: &str) -> Outcome {
+        Outcome::Applied { tenant: tenant.into() }
+    }
+
+    fn invalid(message: &str) -> Outcome {
+        Outcome::Invalid { message: message.into() }
+    }
+
+    fn outcome_of(outcomes: &[ObjectOutcome], name: &str) -> Outcome {
+        outcomes.iter().find(|entry| qualified_name(&entry.object) == name).unwrap().outcome.clone()
+    }
+
     #[test]
     fn the_oldest_valid_object_of_each_tenant_applies() {
-        let policies = [
+        let policy_objects = [
             object("a", 3, &json!({"minimumMatchedTokens": 5})),
             object("a", 2, &json!({"eviction": "LFU", "evictionTTL": "1h0m0s", "affinityRouting": "Disabled"})),
             object("a", 1, &json!({"evictionTTL": "soon"})),
             object("b", 4, &json!({"strategy": {"requireChain": true, "enableChainMatching": false}})),
         ];
-        let tenants = [
+        let tenant_objects = [
             object("a", 1, &json!({"tenantID": "t", "quota": {"maxIndexEntries": 0}})),
             object("a", 2, &json!({"tenantID": "u"})),
             object("a", 3, &json!({"tenantID": RESERVED_TENANT})),
         ];
-        let (set, outcomes) = policy_set(&policies, &tenants);
+        let (set, Outcomes { policies, tenants }) = policy_set(&policy_objects, &tenant_objects);
+
+        let bad_ttl = "evictionTTL soon is not a duration from 0 to 292 years, such as 30m or 1h30m";
+        let contradiction = r#"namespace "b": requireChain contradicts enableChainMatching=false"#;
+        assert_eq!(policies.len(), 4);
+        assert!(policies.is_sorted_by_key(|entry| entry.object.creation_timestamp()));
+        assert_eq!(outcome_of(&policies, "a/n3"), Outcome::Duplicate { older: "a/n2".into() });
+        assert_eq!(outcome_of(&policies, "a/n2"), applied("a"));
+        assert_eq!(outcome_of(&policies, "a/n1"), invalid(bad_ttl));
+        assert_eq!(outcome_of(&policies, "b/n4"), invalid(contradiction));
+
+        assert_eq!(tenants.len(), 3);
+        assert!(tenants.is_sorted_by_key(|entry| entry.object.creation_timestamp()));
+        assert_eq!(outcome_of(&tenants, "a/n1"), applied("t"));
+        assert_eq!(outcome_of(&tenants, "a/n2"), applied("u"));
+        assert_eq!(outcome_of(&tenants, "a/n3"), invalid("this tenant is reserved for the self-test of the server"));
+
+        assert_eq!(set.policies.len(), 1);
         let policy = &set.policies["a"];
-        assert_eq!((policy.eviction, policy.ttl_us), (EvictionPolicy::Lfu, Some(3_600_000_000)));
-        assert_eq!((policy.minimum_matched_tokens, policy.affinity_routing), (Some(64), Some(false)));
-        assert_eq!((set.policies.len(), set.quotas), (1, [("t".to_owned(), 0)].into()));
-        let outcomes = outcomes.policies.iter().chain(&outcomes.tenants);
-        let outcomes: Vec<_> = outcomes.map(|(_, outcome)| format!("{outcome:?}")).collect();
-        let expected = [
-            "evictionTTL soon",
-            "Applied",
-            r#"Duplicate { older: "a/n2" }"#,
-            "requireChain",
-            r#"tenant: "t""#,
-            r#"tenant: "u""#,
-            "reserved",
-        ];
-        assert_eq!(outcomes.len(), expected.len());
-        assert!(outcomes.iter().zip(expected).all(|(outcome, part)| outcome.contains(part)), "{outcomes:?}");
+        assert_eq!(policy.eviction, EvictionPolicy::Lfu);
+        assert_eq!(policy.ttl_us, Some(3_600_000_000));
+        assert_eq!(policy.minimum_matched_tokens, Some(64));
+        assert_eq!(policy.affinity_routing, Some(false));
+        assert_eq!(set.quotas, [("t".to_owned(), 0)].into());
     }
 }

@@ -14,7 +14,7 @@ use strum::{EnumCount, IntoStaticStr, VariantArray};
 pub enum CallKind {
     /// LookupRoute.
     Lookup,
-    /// ReportCacheState.
+    /// An ingest stream (ReportCacheState).
     Stream,
     /// Everything else.
     Other,
@@ -80,17 +80,17 @@ impl ConnectionCounters {
     }
 
     fn encode_connections(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let open = self.grpc.get().map_or(0, ConnectionLimiter::open);
+        let open = self.grpc.get().map_or(0, ConnectionLimiter::open_count);
         gauge(encoder, "prefixd_grpc_connections", "Open connections on the gRPC port", open as f64)?;
-        let rejected = self.grpc.get().map_or(0, ConnectionLimiter::closed);
+        let rejected = self.grpc.get().map_or(0, ConnectionLimiter::closed_count);
         let help = "Connections rejected at --max-connections";
         counter(encoder, "prefixd_grpc_connections_turned_away", help, rejected)?;
 
         let http = || self.http.get().into_iter().flatten().map(|(port, limiter)| ([("port", *port)], limiter));
-        let open = http().map(|(port, limiter)| (port, limiter.open() as f64));
+        let open = http().map(|(port, limiter)| (port, limiter.open_count() as f64));
         gauges(encoder, "prefixd_http_connections", "Open connections on an HTTP port", open)?;
         let help = "Connections closed in favor of new ones at the connection limit of an HTTP port";
-        let closed = http().map(|(port, limiter)| (port, limiter.closed()));
+        let closed = http().map(|(port, limiter)| (port, limiter.closed_count()));
         counters(encoder, "prefixd_http_connections_displaced", help, closed)
     }
 

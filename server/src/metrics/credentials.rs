@@ -21,7 +21,7 @@ pub(super) fn encode(
     let failures = credentials.ports().map(|(name, port)| ([("port", name)], port.failed_handshakes()));
     counters(encoder, "prefixd_tls_handshake_failures", "Failed TLS handshakes", failures)?;
 
-    let mut reloads = credentials.reloads();
+    let mut reloads = credentials.reload_counts();
     reloads.push(ReloadCounts { flag: "config", succeeded: settings.reloads, failed: settings.failures });
     let reloads = reloads.iter().flat_map(|counts| {
         [("ok", counts.succeeded), ("error", counts.failed)]

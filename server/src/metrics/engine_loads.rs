@@ -33,7 +33,7 @@ impl ReplicaLabels {
 pub(super) type EngineLoads = BTreeMap<ReplicaLabels, Stats>;
 
 /// Reads the stats of at most [`MAX_LABEL_VALUES`] registered replicas.
-pub(super) fn read(view: &View) -> EngineLoads {
+pub(super) fn read_loads(view: &View) -> EngineLoads {
     let engines = view.engines();
     // The view returns stats by tenant and model, including those of unregistered replicas.
     let mut registered: BTreeMap<_, BTreeSet<&str>> = BTreeMap::new();
@@ -56,7 +56,7 @@ pub(super) fn read(view: &View) -> EngineLoads {
 }
 
 /// Encodes the loads of the engines.
-pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, loads: &EngineLoads) -> fmt::Result {
+pub(super) fn encode_loads(encoder: &mut DescriptorEncoder<'_>, loads: &EngineLoads) -> fmt::Result {
     let mut family = |name, help, value: fn(&Stats) -> Option<f64>| {
         let samples = loads.iter().filter_map(|(labels, stats)| Some((labels.pairs(), value(stats)?)));
         gauges(encoder, name, help, samples)

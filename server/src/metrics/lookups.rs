@@ -1,8 +1,10 @@
 //! Lookup metrics by model, reason, gate and latency. Recording takes no lock, and allocates only for a new model.
 //! Models that the index doesn't hold are counted under `other`, so that clients can't create series.
+//!
+//! A [`Gate`] is a condition for PREFIX_MATCH, and a *refusal* is a lookup that fails one.
 
 use crate::advice::lookup::gate_label;
-use crate::metrics::family::{Buckets, counters, counters_by, histograms};
+use crate::metrics::family::{self, Buckets, counters_by, histograms};
 use crate::metrics::traffic::{LATENCY_BOUNDS, TrafficTotals};
 use crate::metrics::{MAX_LABEL_BYTES, MAX_LABEL_VALUES, OTHER};
 use prefixd_index::{Gate, Reason};
@@ -13,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 /// Upper bound, in seconds, of the first bucket that the API defines for the latency by model.
-const MIN_CONTRACT_BOUND: f64 = 0.0001;
+const FIRST_API_BOUND_SECONDS: f64 = 0.0001;
 
 /// How a lookup was answered.
 #[derive(Copy, Clone, Debug)]
@@ -22,7 +24,7 @@ pub struct LookupOutcome {
     pub reason: Reason,
     /// The condition that prevented a PREFIX_MATCH.
     pub gate: Option<Gate>,
-    /// True if the response has scores.
+    /// True if the response has scores. Named after the API's label.
     pub hint_used: bool,
 }
 
@@ -116,8 +118,8 @@ impl LookupCounters {
             ..TrafficTotals::default()
         };
         for model in pinned.values().map(|model| &**model).chain([&self.other]) {
-            for (reason, pair) in Reason::ALL.into_iter().zip(&model.calls) {
-                let calls: u64 = pair.iter().map(|counter| counter.load(Relaxed)).sum();
+            for (reason, [without_scores, with_scores]) in Reason::ALL.into_iter().zip(&model.calls) {
+                let calls = without_scores.load(Relaxed) + with_scores.load(Relaxed);
                 totals.lookups += calls;
                 *totals.reason_codes.entry(reason.as_str()).or_default() += calls;
             }
@@ -162,7 +164,7 @@ impl LookupCounters {
         counters_by(encoder, "prefixd_lookup_samples", help, "result", samples)?;
 
         let help = "Lookups that were kept for finding ancestors, and forgotten early for lack of memory";
-        counters(encoder, "prefixd_recent_lookups_dropped", help, [([], self.dropped_recent.load(Relaxed))])
+        family::counters(encoder, "prefixd_recent_lookups_dropped", help, [([], self.dropped_recent.load(Relaxed))])
     }
 }
 
@@ -185,14 +187,14 @@ fn encode_calls(encoder: &mut DescriptorEncoder<'_>, models: &[(&str, &ModelCoun
         }
     }
     let help = "LookupRoute calls by model, reason_code and whether scores were returned";
-    counters(encoder, "inferencecache_lookup_route_calls", help, calls)?;
+    family::counters(encoder, "inferencecache_lookup_route_calls", help, calls)?;
     let help = "LookupRoute calls without a PREFIX_MATCH, by model and the gate that refused it";
-    counters(encoder, "prefixd_lookup_refusals", help, refusals)?;
+    family::counters(encoder, "prefixd_lookup_refusals", help, refusals)?;
     let help = "LookupRoute calls that named a replica which has the beginning of the prompt";
-    counters(encoder, "prefixd_lookup_prefix_hints", help, hints)
+    family::counters(encoder, "prefixd_lookup_prefix_hints", help, hints)
 }
 
-/// Returns the sample of a counter unless it is 0. Most combinations of labels never occur.
+/// Pairs `labels` with the value of a counter, unless it is 0. Most combinations of labels never occur.
 fn nonzero<L>(labels: L, counter: &AtomicU64) -> Option<(L, u64)> {
     let count = counter.load(Relaxed);
     (count > 0).then_some((labels, count))
@@ -204,7 +206,7 @@ fn encode_latencies(encoder: &mut DescriptorEncoder<'_>, models: &[(&str, &Model
     for &(model, counters) in models {
         let buckets = counters.buckets();
         total.add(&buckets);
-        by_model.push(([("model", model)], buckets.merge_below(MIN_CONTRACT_BOUND)));
+        by_model.push(([("model", model)], buckets.merge_below(FIRST_API_BOUND_SECONDS)));
     }
     let help = "Duration of the LookupRoute handler";
     histograms(encoder, "inferencecache_lookup_route_latency_seconds", help, by_model)?;

@@ -133,10 +133,10 @@ impl Collector for NodeCollector {
         let help = "Other nodes whose live state this node receives";
         family::gauge(&mut encoder, "prefixd_live_peers", help, live_peers)?;
         self.metrics.texts.encode(&mut encoder)?;
-        engine_loads::encode(&mut encoder, &scrape.engine_loads)?;
+        engine_loads::encode_loads(&mut encoder, &scrape.engine_loads)?;
         engine_loads::encode_unplaced(&mut encoder, &scrape.unplaced_shares)?;
         self.metrics.policies.encode(&mut encoder)?;
-        let spans = traces::export::counts().map(|(result, count)| ([("result", result)], count));
+        let spans = traces::export::span_counts().map(|(result, count)| ([("result", result)], count));
         family::counters(&mut encoder, "prefixd_exported_spans", "Spans sent to the OTLP collector", spans)?;
         findings::encode(&mut encoder, &scrape.findings)?;
         process::encode(&mut encoder, scrape.process)?;
@@ -158,7 +158,7 @@ pub fn registry(metrics: Arc<Metrics>, node: Node, credentials: Arc<Credentials>
             findings: advice::findings::all(&node.admin_status(), &node.polled_members()),
             index,
             models: view.models(),
-            engine_loads: engine_loads::read(&view),
+            engine_loads: engine_loads::read_loads(&view),
             unplaced_shares: engine_loads::read_unplaced(&view, node.now_us()),
             process: process::read().ok(),
             is_known_tenant: Box::new(move |tenant| view.has_tenant(tenant)),

@@ -21,14 +21,14 @@ struct ModelLabel {
 }
 
 impl ModelLabels {
-    /// Updates the labels with the (model, prefixes) pairs of the index. Above the limit, the models that left the
-    /// index first are removed first, then those with the fewest prefixes.
-    pub fn update(&mut self, held: &[(Arc<str>, u64)]) {
+    /// Updates the labels with the (model, prefixes) pairs of the index. Above the limit, removes the models that
+    /// have been absent longest, and then those with the fewest prefixes.
+    pub fn update(&mut self, prefixes_by_model: &[(Arc<str>, u64)]) {
         self.scrapes += 1;
         for label in self.models.values_mut() {
             label.prefixes = 0;
         }
-        for (model, prefixes) in held {
+        for (model, prefixes) in prefixes_by_model {
             self.models.insert(model.clone(), ModelLabel { prefixes: *prefixes, last_seen: self.scrapes });
         }
         let excess = self.models.len().saturating_sub(MAX_LABEL_VALUES);

@@ -22,6 +22,7 @@ pub(super) fn encode(
     encode_raft(encoder, status)?;
     encode_writes(encoder, status, figures)?;
     encode_log(encoder, status)?;
+    encode_apply_results(encoder, status)?;
     encode_storage(encoder, status, figures)?;
     encode_disk(encoder, status)?;
     encode_clock(encoder, status)?;
@@ -73,7 +74,10 @@ fn encode_log(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::
     gauge(encoder, "prefixd_raft_applied_index", "Highest applied index", status.applied_index as f64)?;
     gauge(encoder, "prefixd_raft_apply_lag_entries", "Committed entries that are not applied yet", lag as f64)?;
     gauge(encoder, "prefixd_raft_snapshot_index", "Index of the newest snapshot", status.snapshot_index as f64)?;
-    gauge(encoder, "prefixd_raft_purged_index", "Highest index removed from the log", status.purged_index as f64)?;
+    gauge(encoder, "prefixd_raft_purged_index", "Highest index removed from the log", status.purged_index as f64)
+}
+
+fn encode_apply_results(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Result {
     let mismatches = status.audit_mismatches;
     counter(encoder, "prefixd_audit_mismatches", "Audits in which the index digest of this node differed", mismatches)?;
     let duplicates = status.duplicate_batches;

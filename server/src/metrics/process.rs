@@ -67,8 +67,10 @@ mod tests {
     #[test]
     fn reads_the_resources_of_this_process() {
         let process = read().unwrap();
-        assert!(process.resident_bytes > 1 << 20 && process.virtual_bytes > process.resident_bytes, "{process:?}");
-        assert!(process.open_files >= 3 && process.max_open_files >= process.open_files as f64, "{process:?}");
+        assert!(process.resident_bytes > 1 << 20, "{process:?}");
+        assert!(process.virtual_bytes > process.resident_bytes, "{process:?}");
+        assert!(process.open_files >= 3, "{process:?}");
+        assert!(process.max_open_files >= process.open_files as f64, "{process:?}");
         let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64();
         // The boot time is in whole seconds.
         assert!((-2.0..86_400.0).contains(&(now_s - process.start_s)), "{process:?}");

@@ -1,5 +1,5 @@
 //! Counts the results of the calls on the gRPC port. The counts are exported as a metric. Their sums over the last
-//! minute go into the node's status, which reports an error that clients keep receiving.
+//! minute, the *outcomes*, go into the node's status, which reports an error that clients keep receiving.
 //!
 //! Every result but OK is an *error*. An error is a *failure* if the node couldn't serve the call, and otherwise a
 //! *refusal*.
@@ -107,6 +107,7 @@ type Counts = [u64; CallResult::COUNT];
 #[derive(Debug, Default)]
 pub(crate) struct ResultCounters {
     counts: [[AtomicU64; CallResult::COUNT]; KINDS.len()],
+    /// The last caller that received each result; empty if unknown, as in [`CallOutcomes`].
     last_callers: [[Mutex<String>; CallResult::COUNT]; KINDS.len()],
 }
 
@@ -116,7 +117,7 @@ impl ResultCounters {
         self.counts[kind as usize][result as usize].fetch_add(1, Relaxed);
     }
 
-    /// Remembers who last received a result. The caller is only an example, so this skips a contended lock.
+    /// Remembers who last received a result. Does nothing under contention, since any caller serves as an example.
     pub(crate) fn set_last_caller(&self, kind: Kind, result: CallResult, caller: String) {
         if let Some(mut last) = self.last_callers[kind as usize][result as usize].try_lock() {
             *last = caller;
@@ -220,6 +221,7 @@ mod tests {
     use super::*;
 
     /// Each character is a second: `o` has 10 successes, `x` has 10 errors, and `m` has 10 successes and 9 errors.
+    /// A `.` has no calls.
     fn has_persistent_error(seconds: &str) -> bool {
         let mut window = Window::default();
         for second in seconds.chars() {
@@ -238,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_count_if_they_are_most_calls_and_last() {
+    fn errors_are_persistent_if_they_affect_most_calls_and_continue() {
         assert!(has_persistent_error("oxxxxx"));
         assert!(has_persistent_error(&"x.........".repeat(5)), "rare calls");
         assert!(has_persistent_error(&("o".repeat(500) + &"x".repeat(31))), "successes are forgotten");

@@ -93,12 +93,15 @@ mod tests {
         let samples = parse(page, 7);
         let [counter, sum, bucket] = &samples[..] else { panic!("{samples:?}") };
         let labels = [("model", "a\"b, c=\\\n"), ("x", "")].map(|(name, value)| (name.to_owned(), value.to_owned()));
-        assert_eq!((counter.metric.value, &counter.metric.labels), (3.0, &labels.into()));
-        assert_eq!(
-            (&*counter.metric.name, &*counter.metric.r#type, counter.metric.timestamp_us),
-            ("a_total", "counter", 7)
-        );
-        assert_eq!((&*sum.family, &*sum.metric.name, sum.metric.value), ("h", "h_sum", 0.5));
-        assert_eq!((&*bucket.metric.name, &*bucket.metric.labels["le"]), ("h_bucket", "+Inf"));
+        assert_eq!(counter.metric.value, 3.0);
+        assert_eq!(counter.metric.labels, labels.into());
+        assert_eq!(counter.metric.name, "a_total");
+        assert_eq!(counter.metric.r#type, "counter");
+        assert_eq!(counter.metric.timestamp_us, 7);
+        assert_eq!(sum.family, "h");
+        assert_eq!(sum.metric.name, "h_sum");
+        assert_eq!(sum.metric.value, 0.5);
+        assert_eq!(bucket.metric.name, "h_bucket");
+        assert_eq!(bucket.metric.labels["le"], "+Inf");
     }
 }

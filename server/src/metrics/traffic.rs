@@ -144,13 +144,13 @@ impl TrafficHistory {
         samples.push_back(sample);
     }
 
-    fn last_minute(&self, now: TrafficTotals) -> LastMinute {
-        last_minute(&self.0.lock(), &Sample::now(now))
+    fn last_minute(&self, current: TrafficTotals) -> LastMinute {
+        last_minute(&self.0.lock(), &Sample::now(current))
     }
 
     /// Returns the traffic between the oldest sample and the current totals.
-    pub fn last_hour(&self, now: TrafficTotals) -> LastHour {
-        last_hour(&self.0.lock(), &Sample::now(now))
+    pub fn last_hour(&self, current: TrafficTotals) -> LastHour {
+        last_hour(&self.0.lock(), &Sample::now(current))
     }
 }
 
@@ -219,12 +219,12 @@ impl LastMinute {
         }
         let mut rank = quantile * total;
         let mut lower_s = 0.0;
-        for (upper_s, &count) in LATENCY_BOUNDS.into_iter().zip(&self.latency) {
-            if count > 0.0 && rank <= count {
-                let latency_s = lower_s + (upper_s - lower_s) * rank / count;
+        for (upper_s, &rate) in LATENCY_BOUNDS.into_iter().zip(&self.latency) {
+            if rate > 0.0 && rank <= rate {
+                let latency_s = lower_s + (upper_s - lower_s) * rank / rate;
                 return Some(MICROS_PER_SECOND * latency_s);
             }
-            rank -= count;
+            rank -= rate;
             lower_s = upper_s;
         }
         Some(MICROS_PER_SECOND * lower_s)
@@ -320,17 +320,19 @@ mod tests {
         history.record(Sample::now(totals(0)));
         history.record(Sample::now(totals(2)));
         let hour = history.last_hour(totals(3));
-        assert_eq!(
-            (hour.asked.len(), &hour.asked[117..], &hour.matched[118..]),
-            (120, &[0, 200, 100][..], &[100, 50][..])
-        );
+        assert_eq!(hour.asked.len(), 120);
+        assert_eq!(hour.asked[117..], [0, 200, 100]);
+        assert_eq!(hour.matched[118..], [100, 50]);
         let reasons: Vec<_> = hour.without_hint.iter().map(|row| (&*row.reason, row.count)).collect();
-        assert_eq!((hour.lookups, reasons), (6, vec![("common", 3), ("rare", 1)]));
+        assert_eq!(reasons, [("common", 3), ("rare", 1)]);
+        assert_eq!(hour.lookups, 6);
         for n in 3..1_000 {
             history.record(Sample::now(totals(n)));
         }
         let hour = history.last_hour(totals(1_000));
-        assert_eq!((hour.asked.len(), hour.asked.iter().sum::<u64>(), hour.lookups), (120, 12_000, 240));
+        assert_eq!(hour.asked.len(), 120);
+        assert_eq!(hour.asked.iter().sum::<u64>(), 12_000);
+        assert_eq!(hour.lookups, 240);
     }
 
     #[test]
@@ -338,7 +340,9 @@ mod tests {
         let history = TrafficHistory::default();
         history.record(Sample::now(totals(9)));
         let hour = history.last_hour(totals(1));
-        assert_eq!((hour.asked.iter().sum::<u64>(), hour.lookups, hour.without_hint.len()), (0, 0, 0));
+        assert_eq!(hour.asked.iter().sum::<u64>(), 0);
+        assert_eq!(hour.lookups, 0);
+        assert_eq!(hour.without_hint.len(), 0);
     }
 
     #[test]

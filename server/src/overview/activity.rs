@@ -116,17 +116,18 @@ impl ClusterActivity {
 
 /// Returns the id of a member with its activity; `None` if it gives no valid answer in time.
 async fn ask_peer(node: &Node, member: u64) -> Option<(u64, NodeActivity)> {
-    let call = async {
-        let answer = tokio::time::timeout(PEER_TIMEOUT, node.activity_of(member)).await??;
-        anyhow::Ok(serde_json::from_slice(&answer)?)
-    };
-    match call.await {
+    match fetch_activity(node, member).await {
         Ok(activity) => Some((member, activity)),
         Err(error) => {
             tracing::debug!(member, error = error_chain(&*error), "left a peer out of the overview");
             None
         }
     }
+}
+
+async fn fetch_activity(node: &Node, member: u64) -> anyhow::Result<NodeActivity> {
+    let answer = tokio::time::timeout(PEER_TIMEOUT, node.activity_of(member)).await??;
+    Ok(serde_json::from_slice(&answer)?)
 }
 
 fn rates(traffic: &LastMinute) -> Rates {
@@ -152,8 +153,10 @@ mod tests {
         };
         let cluster = ClusterActivity([(1, node(5, 900, 1.0)), (2, node(9, 700, 2.0)), (3, node(8, 800, 4.0))].into());
         let index = cluster.index_summary().unwrap();
-        assert_eq!((index.entries, index.max_entries), (700, None));
-        assert_eq!((index.rates.lookups_per_s, index.rates.lookup_p99_us), (7.0, None));
+        assert_eq!(index.entries, 700);
+        assert_eq!(index.max_entries, None);
+        assert_eq!(index.rates.lookups_per_s, 7.0);
+        assert_eq!(index.rates.lookup_p99_us, None);
         assert!(cluster.usage(4).is_none());
     }
 }

@@ -56,8 +56,9 @@ pub(crate) fn start(endpoint_flag: Option<&str>, node_name: &str) -> Option<SdkT
             return None;
         }
     };
-    let batches = BatchSpanProcessor::builder(exporter).with_batch_config(batch_config()).build();
-    let provider = SdkTracerProvider::builder().with_span_processor(batches).with_resource(resource(node_name)).build();
+    let processor = BatchSpanProcessor::builder(exporter).with_batch_config(batch_config()).build();
+    let provider =
+        SdkTracerProvider::builder().with_span_processor(processor).with_resource(resource(node_name)).build();
     opentelemetry::global::set_text_map_propagator(TraceContextPropagator::new());
     _ = TRACER.set(provider.tracer("prefixd"));
     Some(provider)
@@ -69,7 +70,7 @@ pub(crate) fn tracer() -> Option<&'static SdkTracer> {
 }
 
 /// Returns the number of spans for each result label of the export metric.
-pub(crate) fn counts() -> [(&'static str, u64); 2] {
+pub(crate) fn span_counts() -> [(&'static str, u64); 2] {
     let status = STATUS.lock();
     [("ok", status.exported_spans), ("error", status.failed_spans)]
 }
@@ -130,12 +131,12 @@ impl Exporter {
 
 impl SpanExporter for Exporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        let spans = batch.len() as u64;
+        let span_count = batch.len() as u64;
         let began = Instant::now();
         let otlp = Arc::clone(&self.otlp);
         let joined = self.runtime.handle().spawn(async move { otlp.export(batch).await }).await;
         let result = joined.unwrap_or_else(|error| Err(OTelSdkError::InternalFailure(error.to_string())));
-        STATUS.lock().record(spans, began.elapsed(), &result);
+        STATUS.lock().record(span_count, began.elapsed(), &result);
         result
     }
 
@@ -149,13 +150,13 @@ impl SpanExporter for Exporter {
 
 impl ExportStatus {
     /// Counts the spans of an export. Logs only when problems begin or end.
-    fn record(&mut self, spans: u64, took: Duration, result: &OTelSdkResult) {
+    fn record(&mut self, span_count: u64, took: Duration, result: &OTelSdkResult) {
         let had_problem = self.problem.take().is_some();
         if let Err(error) = result {
-            self.failed_spans += spans;
+            self.failed_spans += span_count;
             self.problem = Some(Problem::Failed { message: error.to_string() });
         } else {
-            self.exported_spans += spans;
+            self.exported_spans += span_count;
             if took >= SLOW_EXPORT {
                 self.problem = Some(Problem::Slow { took });
             }

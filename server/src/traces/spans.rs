@@ -14,8 +14,8 @@ use std::time::{Duration, Instant, SystemTime};
 use tonic::Code;
 use tonic::codegen::http::Request;
 
-/// Maximum length of an attribute whose value comes from the caller.
-const MAX_NAME_CHARS: usize = 256;
+/// Maximum length of a lookup's attributes, because callers choose the names of tenants and models.
+const MAX_VALUE_CHARS: usize = 256;
 
 /// Starts the span of a call. Returns its context; `None` if the call isn't sampled.
 pub(crate) fn begin_call<B>(request: &Request<B>) -> Option<Context> {
@@ -54,19 +54,19 @@ fn sampled_call() -> Option<Context> {
     Context::map_current(|current| current.span().is_recording().then(|| current.clone()))
 }
 
-/// Creates an attribute for a name that the caller chose, truncated to [`MAX_NAME_CHARS`].
-fn name_attribute(key: &'static str, name: &str) -> KeyValue {
-    KeyValue::new(key, name.chars().take(MAX_NAME_CHARS).collect::<String>())
+/// Creates an attribute whose value is truncated to [`MAX_VALUE_CHARS`].
+fn truncated_attribute(key: &'static str, value: &str) -> KeyValue {
+    KeyValue::new(key, value.chars().take(MAX_VALUE_CHARS).collect::<String>())
 }
 
-/// Adds the names and the answer of a lookup to the span of the current call.
+/// Adds the tenant, the model and the answer of a lookup to the span of the current call.
 pub(crate) fn describe_lookup(request: &LookupRouteRequest, response: &LookupRouteResponse) {
     let Some(call) = sampled_call() else { return };
     let matched_tokens = response.replica_scores.iter().map(|score| score.matched_tokens).max().unwrap_or(0);
     call.span().set_attributes([
-        name_attribute("prefixd.tenant", &request.tenant_id),
-        name_attribute("prefixd.model", &request.model_id),
-        name_attribute("prefixd.reason", &response.reason_code),
+        truncated_attribute("prefixd.tenant", &request.tenant_id),
+        truncated_attribute("prefixd.model", &request.model_id),
+        truncated_attribute("prefixd.reason", &response.reason_code),
         KeyValue::new("prefixd.matched_tokens", i64::from(matched_tokens)),
     ]);
 }
@@ -109,9 +109,9 @@ impl Drop for TracedWrite {
         let Some(tracer) = tracer() else { return };
         let wall_now = SystemTime::now();
         let wall_time = |at| wall_now - now.saturating_duration_since(at);
-        for (stage, time) in self.timeline.stages(self.began..now) {
-            let builder = tracer.span_builder(stage).with_start_time(wall_time(time.start));
-            builder.start_with_context(tracer, &self.call).end_with_timestamp(wall_time(time.end));
+        for (stage, period) in self.timeline.stages(self.began..now) {
+            let builder = tracer.span_builder(stage).with_start_time(wall_time(period.start));
+            builder.start_with_context(tracer, &self.call).end_with_timestamp(wall_time(period.end));
         }
     }
 }

@@ -30,12 +30,12 @@ pub(super) struct Destination {
 
 impl Destination {
     /// Combines `--otlp-endpoint` with the environment. Returns `None` if tracing is off.
-    pub(super) fn read(flag: Option<&str>, environment: impl Fn(&str) -> Option<String>) -> Option<Self> {
+    pub(super) fn read(endpoint_flag: Option<&str>, environment: impl Fn(&str) -> Option<String>) -> Option<Self> {
         let variables = Variables(&environment);
         if variables.is_true("OTEL_SDK_DISABLED") {
             return None;
         }
-        let endpoint = flag.map(str::to_owned).or_else(|| variables.for_traces("OTEL_EXPORTER_OTLP_ENDPOINT"));
+        let endpoint = endpoint_flag.map(str::to_owned).or_else(|| variables.for_traces("OTEL_EXPORTER_OTLP_ENDPOINT"));
         let is_enabled = match variables.get("OTEL_TRACES_EXPORTER") {
             Some(exporters) => exporters.to_lowercase().contains("otlp"),
             None => endpoint.is_some(),
@@ -57,7 +57,7 @@ impl Destination {
             None => format!("http://localhost:{DEFAULT_GRPC_PORT}"),
         };
         // The specification uses the endpoint for traces as it is, and the general endpoint as a base URL.
-        let is_base_url = flag.is_some() || variables.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT").is_none();
+        let is_base_url = endpoint_flag.is_some() || variables.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT").is_none();
 
         let certificate = variables.file("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE");
         let key = variables.file("OTEL_EXPORTER_OTLP_CLIENT_KEY");
@@ -85,10 +85,12 @@ impl Variables<'_> {
         self.get(&name.replace("OTLP_", "OTLP_TRACES_")).or_else(|| self.get(name))
     }
 
+    /// Parses the result of [`Self::for_traces`] as a boolean.
     fn is_true(&self, name: &str) -> bool {
         self.for_traces(name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
     }
 
+    /// Returns the file whose path is the result of [`Self::for_traces`].
     fn file(&self, name: &'static str) -> Option<FlagFile> {
         self.for_traces(name).map(|path| FlagFile { flag: name, path: path.into() })
     }
@@ -132,13 +134,16 @@ fn suggests_http(url: &str) -> bool {
 mod tests {
     use super::*;
 
+    /// Returns the protocol and the URL, or "off".
     /// `variables` are assignments without the prefixes `OTEL_` and `EXPORTER_OTLP_`.
-    fn read(flag: Option<&str>, variables: &str) -> String {
+    fn read(endpoint_flag: Option<&str>, variables: &str) -> String {
         let environment = |name: &str| {
             let name = name.trim_start_matches("OTEL_").trim_start_matches("EXPORTER_OTLP_");
-            variables.split(' ').find_map(|pair| Some(pair.strip_prefix(name)?.strip_prefix('=')?.to_owned()))
+            let mut assignments = variables.split(' ').filter_map(|assignment| assignment.split_once('='));
+            assignments.find(|(key, _)| *key == name).map(|(_, value)| value.to_owned())
         };
-        Destination::read(flag, environment).map_or("off".into(), |to| format!("{:?} {}", to.protocol, to.url))
+        let Some(destination) = Destination::read(endpoint_flag, environment) else { return "off".into() };
+        format!("{:?} {}", destination.protocol, destination.url)
     }
 
     #[test]

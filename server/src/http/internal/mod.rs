@@ -1,7 +1,8 @@
 //! The internal HTTP port.
 //!
-//! - The controller calls GET /snapshot, POST or PUT /policy, and POST /probe. These calls go to the audit log.
-//! - The overview page calls GET /overview, GET /requests/ID and POST /explain.
+//! - An external controller reads a summary of the index with GET /snapshot, replaces the policies with
+//!   POST or PUT /policy, and runs a self-test with POST /probe. These calls go to the audit log.
+//! - The overview page calls GET /overview, GET /requests/ID and POST /explain, which explains the answer to a lookup.
 //!
 //! The token of a call is checked first, even before its method. The static files of the page need no token.
 
@@ -30,7 +31,7 @@ use prefixd_index::command::Command;
 use prefixd_net::audit::AuditLine;
 use prefixd_net::single_flight::SingleFlight;
 use prefixd_proto::inferencecache::LookupRouteRequest;
-use prefixd_proto::json::lookup_request;
+use prefixd_proto::json::parse_lookup_request;
 use prefixd_proto::policy;
 use prefixd_raft::Node;
 use std::net::IpAddr;
@@ -46,7 +47,7 @@ const MAX_LOOKUP_BYTES: usize = 16 << 20;
 const MAX_EXPLANATIONS: usize = 2;
 /// Maximum number of excess bytes that are read from an oversized body.
 const MAX_DISCARDED_BYTES: usize = 8 << 20;
-/// Maximum concurrent probes, including those that are still removing their block.
+/// Maximum concurrent probes, including those that are still removing their test block from the index.
 const MAX_PROBES: usize = 64;
 
 /// State of the request handlers.
@@ -57,10 +58,8 @@ struct InternalState {
     overviews: Arc<Overviews>,
     /// Scans of the whole index for /snapshot, one at a time.
     scans: SingleFlight<Result<Bytes, ErrorResponse>>,
-    /// Permits of the running probes.
-    probes: Arc<Semaphore>,
-    /// Permits of the running explanations.
-    explanations: Arc<Semaphore>,
+    probe_permits: Arc<Semaphore>,
+    explanation_permits: Arc<Semaphore>,
     body_timeout: Duration,
     metrics: Arc<Metrics>,
     tokens: Arc<HttpTokens>,
@@ -83,14 +82,14 @@ pub fn routes(
         .route("/probe", any(|state, request| audited(state, request, InternalPath::Probe, run_probe)))
         .route("/explain", any(explain_lookup))
         .route("/overview", any(get_overview))
-        .route("/requests/{id}", any(get_request))
+        .route("/requests/{id}", any(get_routed_request))
         .merge(page::overview_routes(Arc::clone(&loaded)))
         .with_state(InternalState {
             loaded,
             overviews,
             scans: SingleFlight::default(),
-            probes: Arc::new(Semaphore::new(MAX_PROBES)),
-            explanations: Arc::new(Semaphore::new(MAX_EXPLANATIONS)),
+            probe_permits: Arc::new(Semaphore::new(MAX_PROBES)),
+            explanation_permits: Arc::new(Semaphore::new(MAX_EXPLANATIONS)),
             body_timeout,
             metrics,
             tokens,
@@ -132,7 +131,7 @@ impl InternalState {
                 Audience::Controller
             }
         };
-        if self.tokens.allows_everyone() {
+        if !self.tokens.is_configured() {
             same_site::check(headers, self.listen_ip)
                 .map_err(|error| ErrorResponse::new(StatusCode::FORBIDDEN, error))?;
             return Ok(None);
@@ -188,17 +187,17 @@ async fn audited<F: Future<Output: IntoResponse>>(
     handler: fn(InternalState, Request) -> F,
 ) -> Response {
     let action = format!("{} {}", request.method(), request.uri().path());
-    let mut line = AuditLine::new("internal", &action, request.extensions().get());
+    let mut audit_line = AuditLine::new("internal", &action, request.extensions().get());
     let response = match state.authorize(request.headers(), path).await {
         Ok(caller) => {
             if let Some(caller) = &caller {
-                line.set_caller(caller);
+                audit_line.set_caller(caller);
             }
             handler(state, request).await.into_response()
         }
         Err(refusal) => refusal.into_response(),
     };
-    line.finish(response.status());
+    audit_line.finish(response.status());
     response
 }
 
@@ -222,8 +221,8 @@ async fn get_overview(State(state): State<InternalState>, request: Request) -> R
     Ok(json_response(overview.json))
 }
 
-/// Returns the record of a routed request from the extension's journal.
-async fn get_request(
+/// Returns the record of a routed request from the journal that the [extension](crate::extension) keeps.
+async fn get_routed_request(
     State(state): State<InternalState>,
     Path(id): Path<String>,
     request: Request,
@@ -253,7 +252,7 @@ async fn run_probe(state: InternalState, request: Request) -> Result<Response, E
     let body = state.read_body(request, MAX_PROBE_BYTES).await?;
     let probe = probe::decode(&body).map_err(bad_request)?;
     let busy = |_| unavailable("too many concurrent probes");
-    let permit = state.probes.clone().try_acquire_owned().map_err(busy)?;
+    let permit = state.probe_permits.clone().try_acquire_owned().map_err(busy)?;
     // Runs in its own task, so that it removes its block even if the client disconnects.
     let report = tokio::spawn(probe::run(state.node()?.clone(), probe, permit)).await.map_err(internal_error)?;
     encode_json(&report).map(json_response)
@@ -268,9 +267,9 @@ async fn explain_lookup(State(state): State<InternalState>, request: Request) ->
     };
     let body = state.read_body(request, MAX_LOOKUP_BYTES).await?;
     let text = str::from_utf8(&body).map_err(|_| bad_request("the request is not UTF-8 text"))?;
-    let mut lookup = lookup_request(text).map_err(bad_request)?;
+    let mut lookup = parse_lookup_request(text).map_err(bad_request)?;
     let busy = |_| unavailable("too many concurrent explanations");
-    let permit = state.explanations.clone().try_acquire_owned().map_err(busy)?;
+    let permit = state.explanation_permits.clone().try_acquire_owned().map_err(busy)?;
     let node = state.node()?.clone();
     if !lookup.prompt_text.is_empty() && lookup.token_ids.is_empty() && lookup.block_hashes.is_empty() {
         // If the tokenization fails, the lookup is explained without tokens.
@@ -294,8 +293,8 @@ fn check_method(request: &Request, methods: &[Method]) -> Result<(), ErrorRespon
     Err(ErrorResponse { allow: Some(list), ..response })
 }
 
-/// Reads the whole body. Above the limit more is read and discarded, so that the client receives the response instead
-/// of a broken pipe.
+/// Reads the whole body. Fails if it exceeds `limit` bytes, but first discards up to [`MAX_DISCARDED_BYTES`] of the
+/// excess, so that the client receives the response instead of a broken pipe.
 async fn read_limited(request: Request<Body>, limit: usize) -> Result<Vec<u8>, ErrorResponse> {
     let mut read_bytes = 0;
     let mut body = Vec::new();

@@ -23,6 +23,7 @@ const REMOVAL_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct ProbeRequest {
+    /// The caller's name for the cache under test. It is only used in the replica id and echoed in the report.
     backend: String,
     model: String,
     hash_scheme: String,
@@ -107,7 +108,8 @@ pub(super) async fn run(node: Node, request: ProbeRequest, permit: OwnedSemaphor
             ..ProbeReport::passed(request.backend)
         };
     }
-    let is_found = node.view().probe(&block.model, &block.scheme, &block.replica, &block.hash, node.now_us());
+    let is_found =
+        node.view().has_self_test_block(&block.model, &block.scheme, &block.replica, &block.hash, node.now_us());
     if node.propose(removal.clone()).await.is_err() {
         tokio::spawn(retry_removal(node, removal, permit));
     }
@@ -171,12 +173,10 @@ mod tests {
             t2: StageResult::Skipped,
             errors: vec![stage_error],
         };
-        let text = serde_json::to_string(&report).unwrap();
-        assert_eq!(
-            text,
-            r#"{"backend":"b","ingest":"ok","routing":"failed","t2":"skipped","errors":[{"stage":"routing","message":"lost"}]}"#
-        );
-        let without_errors = serde_json::to_string(&ProbeReport { errors: vec![], ..report }).unwrap();
-        assert!(!without_errors.contains("errors"));
+        let stages = r#""backend":"b","ingest":"ok","routing":"failed","t2":"skipped""#;
+        let errors = r#""errors":[{"stage":"routing","message":"lost"}]"#;
+        assert_eq!(serde_json::to_string(&report).unwrap(), format!("{{{stages},{errors}}}"));
+        let without_errors = ProbeReport { errors: vec![], ..report };
+        assert_eq!(serde_json::to_string(&without_errors).unwrap(), format!("{{{stages}}}"));
     }
 }

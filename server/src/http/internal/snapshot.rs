@@ -67,6 +67,7 @@ pub(crate) fn document(summary: &IndexSummary) -> Document {
 
 fn replica(row: &ReplicaSummary) -> Replica {
     let stats = row.stats.as_ref().map(|latest| latest.stats).unwrap_or_default();
+    // `rfc3339` formats 0 as the unknown time.
     let last_update_us = row.stats.as_ref().map_or(0, |latest| latest.liveness_us);
     Replica {
         replica_id: row.replica.as_ref().into(),
@@ -156,11 +157,13 @@ mod tests {
             "replicaId": "r3", "tenant": "t", "cacheMemoryBytes": 0, "hitRate": 0.0, "pressure": 0.0,
             "lastUpdate": "0001-01-01T00:00:00Z", "prefixCount": 2, "lastEventAt": "1970-01-01T00:00:01Z",
         });
-        assert_eq!((&document["replicas"][0], &document["replicas"][2]), (&with_stats, &without_stats));
+        assert_eq!(document["replicas"][0], with_stats);
+        assert_eq!(document["replicas"][2], without_stats);
         let tenant =
             json!([{"tenantId": "t", "indexEntries": 5, "hitRate": 0.375, "hitRateReported": true, "memoryUsed": 0}]);
         assert_eq!(document["tenants"], tenant);
-        assert_eq!((&document["totalPrefixes"], &document["hotPrefixes"]), (&json!(5), &json!(0)));
+        assert_eq!(document["totalPrefixes"], json!(5));
+        assert_eq!(document["hotPrefixes"], json!(0));
     }
 
     #[test]

@@ -75,7 +75,7 @@ fn updates(message: &[u8], drops: &mut DropCounts) -> Vec<Delta> {
 fn lookup(index: &Index, message: LookupRouteRequest) {
     let request = lookups::request(&message, 4_096);
     let (config, mut scratch) = (RankConfig::default(), LookupScratch::default());
-    let sent = index.view().with_answer_unless(&request, index.time_us(), &config, &mut scratch, &|| false, |answer| {
+    let sent = index.view().with_answer(&request, index.time_us(), &config, &mut scratch, &|| false, |answer| {
         LookupReply {
             answer: Ok(answer),
             adapter: &message.adapter_id,

@@ -280,7 +280,7 @@ fn build_prefix_reports(args: &Args) -> Result<Vec<Report>> {
         Some(entry) => entry?,
         None if stats.is_some() => return Ok(vec![update(Vec::new(), stats)]),
         None => match input::read_stdin()? {
-            Stdin::Json(text) => return Ok(json::reports(&text)?),
+            Stdin::Json(text) => return Ok(json::parse_reports(&text)?),
             Stdin::Tokens(tokens) => hash_tokens(args, &tokens)?,
         },
     };

@@ -111,7 +111,7 @@ impl Args {
             request.prompt_text.clone_from(text);
         } else {
             match input::read_stdin()? {
-                Stdin::Json(text) => request = json::lookup_request(&text)?,
+                Stdin::Json(text) => request = json::parse_lookup_request(&text)?,
                 Stdin::Tokens(tokens) => request.token_ids = tokens.0,
             }
         }

@@ -142,7 +142,7 @@ impl Memory {
     }
 
     /// Returns the physical memory of some granules to the system until they are used again. The caller must no
-    /// longer need their content: they may read as zeroes from now on. Does nothing unless they form whole pages.
+    /// longer need their content: they may read as zeroes from now on. Only whole pages are returned.
     pub(crate) fn release(&self, granule: u32, granules: u32) {
         let words = self.words(granule, 0, granules as usize * GRANULE_WORDS);
         advise(words.as_ptr().cast_mut(), size_of_val(words), Advice::Release);
@@ -208,26 +208,36 @@ enum Advice {
 
 #[cfg(all(target_os = "linux", not(miri)))]
 fn advise(words: *mut AtomicU64, bytes: usize, advice: Advice) {
-    const PAGE_BYTES: usize = 4_096;
     const MADV_DONTNEED: i32 = 4;
     const MADV_HUGEPAGE: i32 = 14;
     const MADV_NOHUGEPAGE: i32 = 15;
-    // SAFETY: this is the signature of madvise(2) in the C library, which std links.
+    // SAFETY: these are the signatures of madvise(2) and getpagesize(2) in the C library, which std links.
     unsafe extern "C" {
         fn madvise(address: *mut std::ffi::c_void, length: usize, advice: i32) -> i32;
+        safe fn getpagesize() -> i32;
     }
     let advice = match advice {
         Advice::HugePages => MADV_HUGEPAGE,
         Advice::SmallPages => MADV_NOHUGEPAGE,
         Advice::Release => MADV_DONTNEED,
     };
-    if !words.addr().is_multiple_of(PAGE_BYTES) || !bytes.is_multiple_of(PAGE_BYTES) || bytes == 0 {
+    let pages = whole_pages(words.addr()..words.addr() + bytes, getpagesize() as usize);
+    if pages.is_empty() {
         return;
     }
     // SAFETY: the range is whole pages of one chunk, which is private anonymous memory that this module allocated.
     // MADV_HUGEPAGE and MADV_NOHUGEPAGE don't change its content. After MADV_DONTNEED it stays mapped and reads as
     // zeroes, which are valid words (invariant 1); for readers that is the same as if the writer had stored zeroes.
-    let _ = unsafe { madvise(words.cast(), bytes, advice) };
+    let _ = unsafe { madvise(words.with_addr(pages.start).cast(), pages.len(), advice) };
+}
+
+/// Returns the addresses of the pages that lie entirely within `addresses`. `madvise` rounds a length up, and would
+/// otherwise zero the neighboring data on a system with pages of 16 or 64 KiB.
+#[cfg(any(test, all(target_os = "linux", not(miri))))]
+fn whole_pages(addresses: std::ops::Range<usize>, page_bytes: usize) -> std::ops::Range<usize> {
+    let start = addresses.start.next_multiple_of(page_bytes);
+    let end = addresses.end - addresses.end % page_bytes;
+    start..end
 }
 
 #[cfg(not(all(target_os = "linux", not(miri))))]
@@ -274,6 +284,14 @@ mod tests {
         assert_eq!(memory.line(64)[0].load(Ordering::Relaxed), 9);
         memory.release(65, 10);
         assert_eq!(memory.line(128)[0].load(Ordering::Relaxed), 8, "parts of pages are not released");
+    }
+
+    #[test]
+    fn advice_stays_within_its_range_for_any_page_size() {
+        assert_eq!(whole_pages(0x1_0000..0x2_1000, 0x1000), 0x1_0000..0x2_1000);
+        assert_eq!(whole_pages(0x1_0000..0x2_1000, 0x1_0000), 0x1_0000..0x2_0000);
+        assert_eq!(whole_pages(0x1_1000..0x2_1000, 0x4000), 0x1_4000..0x2_0000);
+        assert!(whole_pages(0x1_1000..0x1_2000, 0x1_0000).is_empty());
     }
 
     #[test]

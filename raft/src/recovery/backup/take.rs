@@ -74,16 +74,17 @@ impl Backups {
     }
 }
 
-/// Sends a backup, or the reason why it failed, and then lets the next backup start.
+/// Sends a backup, or the reason why it failed.
 async fn run_backup(context: Arc<Context>, sender: PartSender, one_at_a_time: OwnedMutexGuard<()>) {
     let finished = context.stopping.run_until_cancelled(spool_and_send(&context, &sender)).await;
     let result = finished.unwrap_or_else(|| Err(Status::unavailable("this node is stopping")));
+    // A stalled receiver may never read the error, and must not block the next backup.
+    drop(one_at_a_time);
     if let Err(status) = result {
         tracing::warn!(code = ?status.code(), why = status.message(), "backup failed");
         // Fails if the receiver is gone.
         _ = sender.send(Err(status)).await;
     }
-    drop(one_at_a_time);
 }
 
 /// The node of which a backup is taken.

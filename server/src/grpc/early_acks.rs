@@ -79,7 +79,9 @@ impl GrpcContext {
 
     fn remember_ack(&self, connection: SocketAddr, ack: EarlyAck) {
         let latest_acks = self.latest_acks.pin();
-        let is_new_connection = latest_acks.insert(connection, ack).is_none();
+        let is_new_connection = !latest_acks.contains_key(&connection);
+        // Concurrent calls of one connection can arrive here in any order.
+        latest_acks.update_or_insert(connection, |latest| ack.max(*latest), ack);
         if is_new_connection && latest_acks.len() > PRUNE_ABOVE_CONNECTIONS {
             latest_acks.retain(|_, ack| !self.node.is_settled(*ack));
         }

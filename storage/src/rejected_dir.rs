@@ -30,13 +30,12 @@ impl RejoinHelp<'_> {
 
 impl fmt::Display for RejoinHelp<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let path = std::path::absolute(self.0).unwrap_or_else(|_| self.0.to_owned());
+        let path = absolute_without_trailing_slash(self.0).unwrap_or_else(|_| self.0.to_owned());
         let dir = path.display().to_string();
-        let dir = dir.trim_end_matches('/');
         write!(f, "{HELP_START}, so this node must rejoin as a new member: stop it, ")?;
         if path.exists() {
-            let target = unused_name(dir);
-            let from = shell_quote(dir);
+            let target = unused_name(&dir);
+            let from = shell_quote(&dir);
             let to = shell_quote(&target);
             write!(f, "run `mv {from} {to}` (or empty the volume that is mounted there), ")?;
         }
@@ -53,7 +52,7 @@ impl fmt::Display for RejoinHelp<'_> {
 /// # Errors
 /// A directory was moved aside before, or the path is a mount point.
 pub fn move_aside(data_dir: &Path) -> io::Result<PathBuf> {
-    let mut target = std::path::absolute(data_dir)?.into_os_string();
+    let mut target = absolute_without_trailing_slash(data_dir)?.into_os_string();
     target.push(REFUSED_SUFFIX);
     let target = PathBuf::from(target);
     if target.exists() {
@@ -61,6 +60,10 @@ pub fn move_aside(data_dir: &Path) -> io::Result<PathBuf> {
     }
     std::fs::rename(data_dir, &target)?;
     Ok(target)
+}
+
+fn absolute_without_trailing_slash(dir: &Path) -> io::Result<PathBuf> {
+    Ok(std::path::absolute(dir)?.components().collect())
 }
 
 /// Returns the first of `DIR.refused`, `DIR.refused-2` and so on that doesn't exist.
@@ -92,6 +95,14 @@ mod tests {
     fn run(message: &str) {
         let command = message.split('`').nth(1).unwrap();
         assert!(Command::new("sh").args(["-c", command]).status().unwrap().success(), "{command}");
+    }
+
+    #[test]
+    fn a_path_with_a_trailing_slash_is_moved_aside() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("data/");
+        std::fs::create_dir(&dir).unwrap();
+        assert_eq!(move_aside(&dir).unwrap(), root.path().join("data.refused"));
     }
 
     #[test]

@@ -63,7 +63,7 @@ pub enum OpenError {
         /// Data directory with that file.
         data_dir: PathBuf,
         /// Defect that was found.
-        defect: LogDefect,
+        defect: Box<LogDefect>,
     },
 }
 

@@ -204,7 +204,7 @@ fn refused(dir: &Path, name: &str, defect: LogDefect) -> OpenError {
     let file = dir.join(name);
     match defect {
         LogDefect::UnsupportedVersion(version) => OpenError::WrittenByLaterRelease { file, version },
-        defect => OpenError::Refused { file, data_dir: dir.to_owned(), defect },
+        defect => OpenError::Refused { file, data_dir: dir.to_owned(), defect: Box::new(defect) },
     }
 }
 

@@ -1,7 +1,7 @@
 //! Parses token files, tenant token files and authorization headers from any bytes. Checks that error messages contain
 //! no token.
 
-use prefixd_server::auth::tenant_file::TenantTable;
+use prefixd_server::auth::tenant_file::KeysByToken;
 use prefixd_server::auth::token_set::TokenSet;
 use prefixd_server::auth::{MAX_TOKEN_BYTES, bearer};
 
@@ -22,8 +22,8 @@ pub fn run(data: &[u8]) {
     // The names of rights and options are in lower case, and must remain valid.
     let keep_lower_case = |(&old, new): (&u8, u8)| if old.is_ascii_lowercase() { old } else { new };
     let other: Vec<u8> = data.iter().zip(other).map(keep_lower_case).collect();
-    let reason = TenantTable::parse(data).err();
-    assert_eq!(reason, TenantTable::parse(&other).err(), "the message depends on the content of the file");
+    let reason = KeysByToken::parse(data).err();
+    assert_eq!(reason, KeysByToken::parse(&other).err(), "the message depends on the content of the file");
     assert_ne!(reason.map(|error| error.to_string()).as_deref(), Some(""));
     if let Some(token) = bearer(data) {
         assert!(!token.is_empty() && token.len() <= MAX_TOKEN_BYTES && token.trim() == token);

@@ -22,7 +22,7 @@ impl From<TcpListener> for Listener {
 #[derive(Clone, Debug, Default)]
 pub struct AcceptPeriod {
     /// Cancelled when the period begins.
-    pub(crate) begun: CancellationToken,
+    begun: CancellationToken,
     /// Cancelled when a new process takes over the sockets.
     pub(crate) handed_over: CancellationToken,
     /// Cancelled when the port closes without a handover.
@@ -40,6 +40,10 @@ impl AcceptPeriod {
     /// Begins to accept.
     pub fn begin(&self) {
         self.begun.cancel();
+    }
+
+    pub(crate) async fn wait_until_begun(&self) {
+        self.begun.cancelled().await;
     }
 
     /// Leaves all further connections to a successor. The servers end when the accepted connections have ended.

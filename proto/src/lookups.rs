@@ -39,6 +39,11 @@ pub struct LookupReply<'a> {
 }
 
 impl LookupReply<'_> {
+    /// Returns the reply to a lookup that timed out before its message was read.
+    pub fn timed_out() -> Self {
+        Self { answer: Err(Reason::Timeout), adapter: "", latency_us: 0, max_replicas: 0 }
+    }
+
     /// Converts the result to a response.
     pub fn message(&self) -> wire::LookupRouteResponse {
         let mut response = wire::LookupRouteResponse { lookup_latency_us: self.latency_us, ..Default::default() };

@@ -131,7 +131,7 @@ async fn restarts_on_the_same_data_directory_with_its_entries() {
     let node = started(dir.path()).await;
     ready(&node).await;
     let index = report_entry(&node).await;
-    let before = node.digest(Some(index)).unwrap();
+    let before = node.digest_at(index).unwrap();
     assert_eq!(node.totals().entries, 1);
     node.stop().await;
     assert!(node.submit(Vec::new()).await.is_err(), "a stopped node accepted an update");
@@ -139,7 +139,7 @@ async fn restarts_on_the_same_data_directory_with_its_entries() {
     let node = started(dir.path()).await;
     ready(&node).await;
     assert_eq!((node.totals().entries, node.status().incarnation), (1, 2));
-    assert_eq!(node.digest(None).unwrap().1, before.1);
+    assert_eq!(node.latest_digest().unwrap().1, before);
     node.stop().await;
 }
 

@@ -86,7 +86,7 @@ impl SnapshotLoader {
         header.check_version()?;
         self.index.time_us = header.time_us;
         self.index.next_clear_number = header.next_clear_number;
-        self.index.sweep_was_full = header.sweep_was_full;
+        self.index.sweep_exhausted_budget = header.sweep_was_full;
         self.index.period = header.period;
         self.index.set_meta(&header.meta);
         self.header = Some(header);

@@ -69,8 +69,14 @@ use std::sync::Arc;
 /// Table buckets are prefetched this many deltas in advance.
 const PREFETCH_DISTANCE: usize = 6;
 
+/// Cleared replicas are numbered consecutively, and purged in that order.
+type ClearNumber = u64;
+/// A key of [`Index::replicas`].
+type ReplicaNumber = u32;
+
 /// State of the index, with everything that only the writer needs. Other threads read through a [`View`].
 pub struct Index {
+    // Entries, names, and the structures derived from them.
     hash_seed: u64,
     pub(crate) tables: Arc<Tables>,
     pub(crate) store: Store,
@@ -85,6 +91,10 @@ pub struct Index {
     retired_slots: VecDeque<RetiredSlot>,
     changed_lists: ChangedLists,
     block_sizes: BlockSizes,
+    /// Memory of all replicas and partitions in bytes.
+    name_bytes: u64,
+
+    // Buffers, caches and work in progress.
     /// Reusable buffer for writes.
     edits: Vec<SlabEdit>,
     /// Reusable buffer for reported evictions.
@@ -100,10 +110,11 @@ pub struct Index {
     last_partition: Option<Arc<Partition>>,
     /// Snapshot in progress.
     pub(crate) snapshot_walk: Option<SnapshotWalk>,
-    /// Numbers of the cleared replicas that still have entries, by clear number.
-    cleared: BTreeMap<u64, u32>,
-    /// Cleared replicas are numbered consecutively, and purged in that order.
-    pub(crate) next_clear_number: u64,
+
+    // State that the log determines.
+    /// Cleared replicas that still have entries.
+    cleared: BTreeMap<ClearNumber, ReplicaNumber>,
+    pub(crate) next_clear_number: ClearNumber,
     /// The id that was last assigned to a tenant, domain, scope or partition.
     last_id: u64,
     pub(crate) sessions: Sessions,
@@ -118,11 +129,10 @@ pub struct Index {
     totals: Totals,
     /// Changes of the last log entry.
     changes: RecordedChanges,
-    /// Memory of all replicas and partitions in bytes.
-    name_bytes: u64,
+    /// The current [eviction period](crate::period) of registered engines.
     pub(crate) period: Period,
     /// True if the last sweep exhausted a budget.
-    pub(crate) sweep_was_full: bool,
+    pub(crate) sweep_exhausted_budget: bool,
     /// Progress of the last restore.
     restore: Option<RestoreProgress>,
 }
@@ -168,7 +178,7 @@ impl Index {
             changes: RecordedChanges::default(),
             name_bytes: 0,
             period: Period::default(),
-            sweep_was_full: false,
+            sweep_exhausted_budget: false,
             restore: None,
         };
         index.publish_settings();
@@ -225,7 +235,7 @@ impl Index {
         let guard = CatalogGuard::new(&tables);
         let mut run = PendingRun::default();
         for (at, delta) in batch.deltas.iter().enumerate() {
-            // Neighbours of pending evictions are already in the CPU cache.
+            // A pending eviction suggests a run of adjacent hashes, whose slab is already in the CPU cache.
             if self.pending_eviction.is_none()
                 && let Some(ahead) = batch.deltas.get(at + PREFETCH_DISTANCE)
             {
@@ -315,6 +325,6 @@ impl Index {
     /// True if the next Sweep should follow at once: cleared replicas still have entries, the last Sweep exhausted a
     /// budget, or the index exceeds its cap.
     pub fn wants_sweep(&self) -> bool {
-        self.has_cleared_replicas() || self.sweep_was_full || self.excess_entries() > 0
+        self.has_cleared_replicas() || self.sweep_exhausted_budget || self.excess_entries() > 0
     }
 }

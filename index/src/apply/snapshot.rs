@@ -77,7 +77,7 @@ impl Index {
             time_us: info.time_us,
             meta: self.meta().clone(),
             next_clear_number: self.next_clear_number,
-            sweep_was_full: self.sweep_was_full,
+            sweep_was_full: self.sweep_exhausted_budget,
             period: self.period,
             digest: info.digest,
             totals: info.totals,

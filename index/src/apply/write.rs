@@ -177,14 +177,14 @@ impl Index {
             let slot = state.shared.slot;
             // Stop at `bound`, or where the replica's next slab is due, whichever comes first.
             let slab_bound = bound.into_iter().chain(top.next).min();
-            let ranges = self.store.first_entries(top.position(), slot, rank_by, slab_bound, limit - evicted_count);
+            let ranges = self.store.ranges_to_evict(top.position(), slot, rank_by, slab_bound, limit - evicted_count);
             let removed = self.remove_entries(guard, replica_number, top.slab, &ranges);
             evicted_count += removed;
             if removed == 0 || evicted_count >= limit {
                 break;
             }
             match self.first_of_replica(replica_number, rank_by) {
-                Some(next) if bound.is_none_or(|bound| next.first.rank() < bound) => top = next,
+                Some(next) if bound.is_none_or(|bound| next.first.rank < bound) => top = next,
                 _ => break,
             }
         }

@@ -17,7 +17,7 @@ pub struct RankConfig {
     pub slo_tight_bias: f32,
     /// TENANT_HOT leaves out replicas with a lower hit rate.
     pub tenant_hot_min_hit_rate: f32,
-    /// TENANT_HOT leaves out stats of this age in microseconds or older; 0 disables it.
+    /// TENANT_HOT leaves out stats of this age in microseconds or older. With 0, no lookup gets TENANT_HOT.
     pub tenant_hot_max_age_us: u64,
     /// Default for the fewest matched tokens of a PREFIX_MATCH; 0 disables the limit.
     pub minimum_matched_tokens: i32,
@@ -30,7 +30,7 @@ pub struct RankConfig {
     /// Tokens per block when a request's tokens are hashed, unless engines are registered; 0 counts as 1. With `None`,
     /// the size is inferred from the entries of the scope.
     pub block_size: Option<u32>,
-    /// How much of a chain a replica without a registration matches.
+    /// Match rule for unregistered replicas.
     pub match_rule: MatchRule,
     /// True if callers must not learn whether other tenants have entries: then a tenant without entries gets
     /// UNKNOWN_TENANT even if the index is empty.
@@ -59,7 +59,9 @@ impl Default for RankConfig {
 /// Settings of one lookup, with the tenant's policy applied.
 #[derive(Copy, Clone, Debug, PartialEq)]
 pub(crate) struct LookupRules {
+    /// Fewest tokens that the request must cover. Only a policy can set this limit.
     pub(crate) minimum_prefix_tokens: Option<i32>,
+    /// Fewest tokens that a replica must match to be recommended; 0 or less disables the limit.
     pub(crate) minimum_matched_tokens: i32,
     pub(crate) routing_floor_score: f32,
     pub(crate) affinity_routing: bool,
@@ -73,6 +75,7 @@ impl LookupRules {
         Self {
             minimum_prefix_tokens: policy.minimum_prefix_tokens,
             minimum_matched_tokens: policy.minimum_matched_tokens.unwrap_or(config.minimum_matched_tokens),
+            // The only float: `max` also replaces NaN, which no score would reach.
             routing_floor_score: policy.routing_floor_score.unwrap_or(config.routing_floor_score).max(0.0),
             affinity_routing: policy.affinity_routing.unwrap_or(config.affinity_routing),
             strategy: policy.strategy.unwrap_or(config.strategy),

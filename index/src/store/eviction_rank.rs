@@ -1,24 +1,24 @@
-//! Ranks the entries within one slab for eviction. The *first* entry is the next to be evicted. `apply::order` combines
-//! the first entries of all slabs into one order.
+//! Ranks the entries within one slab for eviction. `apply::order` combines all slabs into one order.
 //!
 //! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
 //! [`crate::store`].
+//!
+//! A span is evicted from its last position downwards. [`Store::insert`] ensures that each position has more tokens
+//! than the one before, or as many and a smaller hash. For example, of 16, 32 and 48 tokens, 48 is evicted next.
 
 use crate::block_hash::BlockHash;
 use crate::store::Store;
 use crate::store::positions::{PositionRange, SlabPosition};
 use crate::store::span::Span;
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
 
-/// An entry of a slab, with the values of its [`EvictionRank`].
+/// An entry of a slab, with its [`EvictionRank`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RankedEntry {
-    pub(crate) accesses: u32,
-    pub(crate) seen_us: u64,
-    pub(crate) tokens: i32,
+    pub(crate) rank: EvictionRank,
     pub(crate) hash: BlockHash,
     pub(crate) position: u32,
-    /// Lowest position of its span. A prefix that is ranked across replicas counts as a span of its own.
+    /// Lowest position of its span. [`Store::prefixes_by_falling_rank`] ignores spans, and sets it to `position`.
     pub(crate) span_start: u32,
 }
 
@@ -39,7 +39,7 @@ pub(crate) enum RankBy {
 }
 
 /// Rank of an entry. The fields are compared in order, and the lowest rank is evicted first. Hashes break ties.
-#[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EvictionRank {
     pub(crate) accesses: u32,
     pub(crate) seen_us: u64,
@@ -62,10 +62,9 @@ impl EvictionRank {
     }
 }
 
-impl RankedEntry {
-    pub(crate) fn rank(&self) -> EvictionRank {
-        EvictionRank { accesses: self.accesses, seen_us: self.seen_us, tokens: Reverse(self.tokens) }
-    }
+/// Compares two entries in eviction order. Their hashes are read only if the ranks are equal.
+fn by_rank_then_hash(a: EvictionRank, b: EvictionRank, cmp_hashes: impl FnOnce() -> Ordering) -> Ordering {
+    a.cmp(&b).then_with(cmp_hashes)
 }
 
 /// The fields by which a prefix is ranked. They are compared in order to find its newest entry.
@@ -82,43 +81,40 @@ pub(crate) struct OldestOfSlot {
 }
 
 impl Store {
-    /// Returns the first entry of a replica in a slab. Of entries with equal ranks, it has the smallest hash.
-    ///
-    /// The first entry of a span is at its highest position, because [`Store::insert`] only joins entries whose token
-    /// counts rise, or are equal while their hashes fall.
-    pub(crate) fn first_of(&self, slab_number: u32, replica: DomainSlot, rank_by: RankBy) -> Option<RankedEntry> {
+    /// Returns the next entry to evict from a replica in a slab.
+    pub(crate) fn next_to_evict(&self, slab_number: u32, replica: DomainSlot, rank_by: RankBy) -> Option<RankedEntry> {
         if !self.is_in_domain(slab_number, replica.domain) {
             return None;
         }
         let slab = self.slab(slab_number)?;
         let rank = |span: &Span| EvictionRank::of_entry(span, span.last_position(), rank_by);
-        let span = self
-            .spans_of(slab_number, replica.slot)
-            .min_by(|a, b| rank(a).cmp(&rank(b)).then_with(|| slab.cmp_hashes(a.last_position(), b.last_position())))?;
-        let EvictionRank { accesses, seen_us, tokens: Reverse(tokens) } = rank(&span);
+        let span = self.spans_of(slab_number, replica.slot).min_by(|a, b| {
+            by_rank_then_hash(rank(a), rank(b), || slab.cmp_hashes(a.last_position(), b.last_position()))
+        })?;
         let position = span.last_position();
         let hash = BlockHash::new(&slab.hash(position));
-        Some(RankedEntry { accesses, seen_us, tokens, hash, position, span_start: span.start })
+        Some(RankedEntry { rank: rank(&span), hash, position, span_start: span.start })
     }
 
-    /// Returns the next entries to evict from a replica in one slab, as ascending ranges: the entry at `first`, and the
-    /// entries that rank before `bound`. Returns at most `limit` entries, but always `first`.
-    pub(crate) fn first_entries(
+    /// Returns the next entries to evict from a replica in one slab, as ascending ranges: the entry at `next`, and the
+    /// entries that rank before `bound`. Returns at most `limit` entries; 0 counts as 1.
+    ///
+    /// `next` must be the position of [`Store::next_to_evict`], or the limit may exclude it.
+    pub(crate) fn ranges_to_evict(
         &self,
-        first: SlabPosition,
+        next: SlabPosition,
         slot: u32,
         rank_by: RankBy,
         bound: Option<EvictionRank>,
         limit: u64,
     ) -> Vec<PositionRange> {
-        let Some(slab) = self.slab(first.slab) else { return Vec::new() };
+        let Some(slab) = self.slab(next.slab) else { return Vec::new() };
         let limit = usize::try_from(limit).unwrap_or(usize::MAX).max(1);
         let mut entries = Vec::new();
-        for span in self.spans_of(first.slab, slot) {
-            // Within a span, the ranks rise as the positions fall.
+        for span in self.spans_of(next.slab, slot) {
             for position in span.range().iter().rev().take(limit) {
                 let rank = EvictionRank::of_entry(&span, position, rank_by);
-                if position != first.position && bound.is_some_and(|bound| rank >= bound) {
+                if position != next.position && bound.is_some_and(|bound| rank >= bound) {
                     break;
                 }
                 entries.push((rank, position));
@@ -126,7 +122,7 @@ impl Store {
         }
         if entries.len() > limit {
             entries.select_nth_unstable_by(limit - 1, |(a_rank, a_position), (b_rank, b_position)| {
-                a_rank.cmp(b_rank).then_with(|| slab.cmp_hashes(*a_position, *b_position))
+                by_rank_then_hash(*a_rank, *b_rank, || slab.cmp_hashes(*a_position, *b_position))
             });
             entries.truncate(limit);
         }
@@ -140,8 +136,8 @@ impl Store {
         replica: DomainSlot,
         seen_us: u64,
     ) -> impl Iterator<Item = Span> + '_ {
-        let is_in_domain = self.is_in_domain(slab_number, replica.domain);
-        self.spans_of(slab_number, replica.slot).filter(move |span| is_in_domain && span.seen_us == seen_us)
+        let spans = self.is_in_domain(slab_number, replica.domain).then(|| self.spans_of(slab_number, replica.slot));
+        spans.into_iter().flatten().filter(move |span| span.seen_us == seen_us)
     }
 
     /// Returns the prefixes of a slab in the reverse of their eviction order. A *prefix* is a hash that any
@@ -160,18 +156,19 @@ impl Store {
         for (position, newest) in (0..).zip(newest_by_position) {
             let Some(NewestEntry { seen_us, tokens }) = newest else { continue };
             let hash = BlockHash::new(&slab.hash(position));
-            prefixes.push(RankedEntry { accesses: 0, seen_us, tokens, hash, position, span_start: position });
+            let rank = EvictionRank { accesses: 0, seen_us, tokens: Reverse(tokens) };
+            prefixes.push(RankedEntry { rank, hash, position, span_start: position });
         }
-        prefixes.sort_unstable_by(|a, b| b.rank().cmp(&a.rank()).then_with(|| b.hash.cmp(&a.hash)));
+        prefixes.sort_unstable_by(|a, b| by_rank_then_hash(a.rank, b.rank, || a.hash.cmp(&b.hash)).reverse());
         prefixes
     }
 
-    /// Returns the first entry of a slab, or `None` unless the slab has exactly one span.
-    pub(crate) fn first_of_only_span(&self, slab_number: u32) -> Option<RankedEntry> {
+    /// Returns the next entry to evict from a slab, or `None` unless the slab has exactly one span.
+    pub(crate) fn next_to_evict_of_only_span(&self, slab_number: u32) -> Option<RankedEntry> {
         let mut spans = self.spans(slab_number);
         let (Some(only), None) = (spans.next(), spans.next()) else { return None };
         let domain = self.slabs.domain(self.record(slab_number)?);
-        self.first_of(slab_number, DomainSlot { domain, slot: only.slot }, RankBy::Age)
+        self.next_to_evict(slab_number, DomainSlot { domain, slot: only.slot }, RankBy::Age)
     }
 
     /// Oldest last-seen time in a slab.

@@ -228,9 +228,9 @@ impl StoreTest {
                             hash,
                         )
                     });
-                    let found = self.store.first_of(number, DomainSlot { domain: 5, slot }, rank_by);
-                    let found = found.map(|RankedEntry { accesses, seen_us, tokens, hash, .. }| {
-                        (accesses, seen_us, Reverse(tokens), hash.as_bytes().to_vec())
+                    let found = self.store.next_to_evict(number, DomainSlot { domain: 5, slot }, rank_by);
+                    let found = found.map(|RankedEntry { rank, hash, .. }| {
+                        (rank.accesses, rank.seen_us, rank.tokens, hash.as_bytes().to_vec())
                     });
                     assert_eq!(found, first.min());
                 }

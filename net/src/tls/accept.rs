@@ -1,5 +1,8 @@
 //! The accept loop of a port. It admits each connection within the port's limit and assigns it to a runtime, which does
 //! the TLS handshake and passes the connection to its server.
+//!
+//! The loop accepts only during its [`AcceptPeriod`]. That ends when the port closes, or with a *handover*, in which a
+//! new process takes over the sockets.
 
 use super::connection::{Connection, ConnectionGuard, WriteMode};
 use super::{AcceptConfig, HANDSHAKE_TIMEOUT, PortTls, Socket};
@@ -187,7 +190,7 @@ async fn accept_loop(
 
 /// Accepts one connection once `period` has begun. Deregisters its socket, so that another runtime can serve it.
 async fn accept_next(listener: &TcpListener, period: &AcceptPeriod) -> io::Result<(std::net::TcpStream, SocketAddr)> {
-    period.begun.cancelled().await;
+    period.wait_until_begun().await;
     let (tcp, client) = listener.accept().await?;
     Ok((tcp.into_std()?, client))
 }
@@ -218,7 +221,8 @@ async fn tls_handshake(tcp: TcpStream, tls: &PortTls, slot: &ConnectionSlot) -> 
     let mut speaks_tls = false;
     let handshake = async {
         speaks_tls = begins_with_tls(&tcp).await?;
-        accept_tls(tcp, (tls.server)(), slot).await
+        let accept_config = (tls.server)();
+        accept_tls(tcp, accept_config, slot).await
     };
     let result = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
         Ok(result) => result.map_err(|source| OpenError::Handshake { client, source }),
@@ -291,7 +295,10 @@ mod tests {
         let addr = listener.local_addr()?;
         let limiter = ConnectionLimiter::new(8).with_memory_guard(|| IS_EXHAUSTED.load(Ordering::Relaxed));
         let mut accepted = incoming(listener, None, limiter)?;
-        for (is_exhausted, bytes, is_read) in [(true, 4 << 20, false), (true, 1 << 10, true), (false, 4 << 20, true)] {
+        let long = 4 << 20;
+        let short = 1 << 10;
+        for (is_exhausted, bytes) in [(true, long), (true, short), (false, long)] {
+            let is_read = !is_exhausted || bytes == short;
             IS_EXHAUSTED.store(is_exhausted, Ordering::Relaxed);
             let mut sender = client(addr).await?;
             tokio::spawn(async move { sender.write_all(&vec![0; bytes]).await });

@@ -141,7 +141,11 @@ impl Admin for AdminService {
 
     async fn digest(&self, request: Request<wire::DigestRequest>) -> Result<Response<wire::DigestResponse>, Status> {
         let requested = request.into_inner().index.filter(|index| *index != 0);
-        let (index, digest) = self.node.digest(requested).ok_or_else(|| {
+        let known = match requested {
+            Some(index) => self.node.digest_at(index).map(|digest| (index, digest)),
+            None => self.node.latest_digest(),
+        };
+        let (index, digest) = known.ok_or_else(|| {
             let status = self.node.status();
             Status::not_found(format!(
                 "the digest at {} is not known on this node, which has applied {}",

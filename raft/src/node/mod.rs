@@ -80,23 +80,24 @@ pub(crate) struct Inner {
     /// Unset during the start, and `None` if the process has no extension. See [`Node::set_admin_extension`].
     pub(crate) admin_extension: OnceLock<Option<Weak<dyn AdminExtension>>>,
     /// See [`Node::set_publisher`].
-    pub(crate) publisher: OnceLock<Publisher>,
+    pub(crate) publisher: OnceLock<SubscriptionHandler>,
     /// See [`Node::add_responder`].
-    pub(crate) responders: parking_lot::Mutex<Vec<Responder>>,
+    pub(crate) responders: parking_lot::Mutex<Vec<PeerCallHandler>>,
     /// See [`Node::set_activity_source`].
-    pub(crate) activity_source: OnceLock<ActivitySource>,
+    pub(crate) activity_source: OnceLock<RecentTrafficEncoder>,
     /// Earliest time for the next page of any listing. See [`Node::list`].
     pub(crate) next_page_at: tokio::sync::Mutex<Instant>,
 }
 
 /// Answers a call of another member, or returns `None` for an unknown call.
-pub(crate) type Responder = Box<dyn Fn(Bytes) -> Option<BoxStream<'static, Bytes>> + Send + Sync>;
+pub(crate) type PeerCallHandler = Box<dyn Fn(Bytes) -> Option<BoxStream<'static, Bytes>> + Send + Sync>;
 
 /// Encodes the recent traffic of a node, or returns `None` to refuse the call.
-pub(crate) type ActivitySource = Box<dyn Fn(Node) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
+pub(crate) type RecentTrafficEncoder = Box<dyn Fn(Node) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
 
 /// Maps a subscriber's messages to this node's messages, or returns `None` to refuse the subscriber.
-pub(crate) type Publisher = Box<dyn Fn(BoxStream<'static, Bytes>) -> Option<BoxStream<'static, Bytes>> + Send + Sync>;
+pub(crate) type SubscriptionHandler =
+    Box<dyn Fn(BoxStream<'static, Bytes>) -> Option<BoxStream<'static, Bytes>> + Send + Sync>;
 
 /// Returns the current findings of the components around the Raft node.
 pub(crate) type FindingSource = Box<dyn Fn() -> Vec<Finding> + Send + Sync>;
@@ -172,7 +173,7 @@ impl Node {
             return Err(deltas);
         }
         // `Node::stop` takes this lock before it drains the queues, so it can't miss a write that is accepted here.
-        let _accepting = self.inner.write.acknowledging_early.read();
+        let _acknowledging_early = self.inner.write.acknowledging_early.read();
         if self.is_stopping() {
             return Err(deltas);
         }
@@ -217,7 +218,7 @@ impl Node {
     }
 
     /// Like [`Node::propose`], but for an operator: keeps trying until `deadline`, even while this node refuses other
-    /// writes.
+    /// writes. The configured timeout of a write always applies, and is the only limit with `None`.
     pub(crate) async fn propose_until(
         &self,
         command: Command,
@@ -306,21 +307,22 @@ impl Node {
     }
 
     /// True while this node leads. Cheap.
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.inner.context.is_leader()
     }
 
-    /// Returns a log index and the digest of the state at that index. Without `index`, returns the latest digest.
-    /// Returns `None` if this node doesn't know the digest.
-    pub fn digest(&self, index: Option<u64>) -> Option<(u64, u128)> {
-        match index {
-            Some(index) => self.published().digest_at(index).map(|digest| (index, digest)),
-            None => self.published().latest_digest(),
-        }
+    /// Returns the digest of the state at a log index, if this node knows it.
+    pub fn digest_at(&self, index: u64) -> Option<u128> {
+        self.published().digest_at(index)
+    }
+
+    /// Returns the latest log index that has a digest, and that digest.
+    pub fn latest_digest(&self) -> Option<(u64, u128)> {
+        self.published().latest_digest()
     }
 
     /// Waits for a fatal error, and returns its message. The process must then end, or call
-    /// [`Node::give_up_disk_if_failed`].
+    /// [`Node::mark_disk_failed_after_fatal_error`].
     pub async fn failed(&self) -> String {
         let mut fatal_error = self.inner.context.fatal_error.subscribe();
         loop {
@@ -332,8 +334,9 @@ impl Node {
         }
     }
 
-    /// After a fatal error, rejects all further writes and stops Raft. The index can still be read.
-    pub fn give_up_disk_if_failed(&self) {
+    /// After a fatal error, marks the disk as failed, which rejects all further writes and stops Raft.
+    /// The index can still be read.
+    pub fn mark_disk_failed_after_fatal_error(&self) {
         let context = &self.inner.context;
         if let Some(why) = context.fatal_error.borrow().as_deref() {
             context.disk_space.set_failed(why);
@@ -381,7 +384,7 @@ impl Node {
         self.inner.health.status()
     }
 
-    /// Metrics of writes and evictions, which are not in [`Node::status`].
+    /// Latencies and counts of writes and evictions, which are not in [`Node::status`].
     pub fn figures(&self) -> NodeFigures {
         NodeFigures {
             fsync: self.inner.storage.log_callbacks.fsync.lock().clone(),

@@ -14,15 +14,12 @@ const MAX_TOKENS: usize = 100_000;
 /// Maximum tenants in the file, summed over its lines.
 const MAX_TENANTS: usize = 1_000_000;
 const LOWEST_PRIORITY: u8 = 0;
-/// The names of the rights. They are rejected as bare tenants, because the line `TOKEN metrics` would otherwise grant
-/// the default rights for a tenant named "metrics".
-const RIGHT_NAMES: [&str; 5] = ["infer", "lookup", "report", "admin", "metrics"];
 
 /// Content of the token file. Keyed by hash, so that the time of a lookup reveals nothing about the tokens.
 #[derive(Debug, Default)]
-pub struct TenantTable(HashMap<TokenHash, Arc<Key>>);
+pub struct KeysByToken(HashMap<TokenHash, Arc<Key>>);
 
-impl TenantTable {
+impl KeysByToken {
     /// Parses the content of the token file.
     ///
     /// # Errors
@@ -74,6 +71,7 @@ fn assign_default_priority(table: &mut HashMap<TokenHash, Key>) {
     }
 }
 
+/// Returns a key without a name or rights. Its weight is unset, which counts as 1.
 fn new_key(token: &str) -> Key {
     Key { client: ClientId::of_token(token), shares_engines: true, ..Key::default() }
 }
@@ -93,7 +91,14 @@ fn add_line(key: &mut Key, text: &str) -> Result<usize, LineError> {
     // The list may have spaces around its commas.
     let list = tenant_words.join(" ");
     for item in list.split(',') {
-        grant(key, item.trim())?;
+        let (rights, tenant) = parse_item(item.trim())?;
+        // A key without the option `name` is named after its first tenant.
+        if key.name.is_empty() {
+            key.name = tenant.into();
+        }
+        for right in rights {
+            key.tenants.entry(*right).or_default().insert(tenant.into());
+        }
     }
     Ok(list.split(',').count())
 }
@@ -113,35 +118,39 @@ fn set_option(key: &mut Key, option: &str, value: &str) -> Result<(), LineError>
     Ok(())
 }
 
-/// Adds the rights of one `[RIGHT:]TENANT` item to a key. A key without the option `name` is named after its first
-/// tenant.
-fn grant(key: &mut Key, item: &str) -> Result<(), LineError> {
+/// Returns the rights that the `RIGHT` of an item grants.
+fn rights_named(name: &str) -> Option<&'static [Right]> {
+    match name {
+        "infer" => Some(&[Right::Infer]),
+        // A key that may ask for an engine may also reach it through the proxy.
+        "lookup" => Some(&[Right::Infer, Right::Lookup]),
+        "report" => Some(&[Right::Report]),
+        "admin" => Some(&[Right::Admin]),
+        "metrics" => Some(&[Right::Metrics]),
+        _ => None,
+    }
+}
+
+/// Parses one `[RIGHT:]TENANT` item.
+fn parse_item(item: &str) -> Result<(&'static [Right], &str), LineError> {
     let (rights, tenant): (&[Right], _) = match item.split_once(':') {
-        Some(("infer", tenant)) => (&[Right::Infer], tenant),
-        Some(("lookup", tenant)) => (&[Right::Infer, Right::Lookup], tenant),
-        Some(("report", tenant)) => (&[Right::Report], tenant),
-        Some(("admin", tenant)) => (&[Right::Admin], tenant),
-        Some(("metrics", ANY_TENANT)) => (&[Right::Metrics], ANY_TENANT),
-        Some(("metrics", _)) => return Err(LineError::MetricsForOneTenant),
-        Some(_) => return Err(LineError::UnknownRight),
-        None if RIGHT_NAMES.iter().any(|word| word.eq_ignore_ascii_case(item)) => {
+        Some((name, tenant)) => (rights_named(name).ok_or(LineError::UnknownRight)?, tenant),
+        // `TOKEN metrics` would otherwise grant the default rights for a tenant named "metrics".
+        None if rights_named(&item.to_ascii_lowercase()).is_some() => {
             return Err(LineError::RightWithoutTenant);
         }
         None => (&[Right::Infer, Right::Lookup, Right::Report], item),
     };
+    if rights.contains(&Right::Metrics) && tenant != ANY_TENANT {
+        return Err(LineError::MetricsForOneTenant);
+    }
     if tenant.is_empty() {
         return Err(LineError::EmptyTenant);
     }
     if tenant.contains(' ') {
         return Err(LineError::SpaceInTenant);
     }
-    if key.name.is_empty() {
-        key.name = tenant.into();
-    }
-    for right in rights {
-        key.tenants.entry(*right).or_default().insert(tenant.into());
-    }
-    Ok(())
+    Ok((rights, tenant))
 }
 
 #[cfg(test)]
@@ -149,13 +158,13 @@ mod tests {
     use super::*;
 
     /// Returns `None` for an unknown token.
-    fn allows(table: &TenantTable, token: &str, tenant: &str, right: Right) -> Option<bool> {
+    fn allows(table: &KeysByToken, token: &str, tenant: &str, right: Right) -> Option<bool> {
         Some(table.get(&token_hash(token))?.allows(right, tenant))
     }
 
     #[test]
     fn parses_a_token_and_its_tenants_per_line() {
-        let table = TenantTable::parse(b"# gateways\na t1, t2 # not, t4\nb *\na\tt3\n").unwrap();
+        let table = KeysByToken::parse(b"# gateways\na t1, t2 # not, t4\nb *\na\tt3\n").unwrap();
         for (token, tenant, allowed) in [
             ("a", "t1", Some(true)),
             ("a", "t2", Some(true)),
@@ -171,7 +180,7 @@ mod tests {
 
     #[test]
     fn a_key_has_a_weight_and_a_priority() {
-        let table = TenantTable::parse(b"a t weight=3 priority=7\nb t").unwrap();
+        let table = KeysByToken::parse(b"a t weight=3 priority=7\nb t").unwrap();
         let [a, b] = ["a", "b"].map(|token| table.get(&token_hash(token)).unwrap());
         assert_eq!(a.weight, 3);
         assert_eq!(a.priority, Some(7));
@@ -181,14 +190,14 @@ mod tests {
     #[test]
     fn only_clients_that_may_infer_are_rivals() {
         for (content, has_rivals) in [("a t\nb t", true), ("a t\nb report:t", false)] {
-            let table = TenantTable::parse(content.as_bytes()).unwrap();
+            let table = KeysByToken::parse(content.as_bytes()).unwrap();
             assert_eq!(table.get(&token_hash("a")).unwrap().has_rivals, has_rivals, "{content}");
         }
     }
 
     #[test]
     fn a_named_right_replaces_the_default_rights_for_one_tenant() {
-        let table = TenantTable::parse(b"gateway lookup:*\nsidecar report:t,u").unwrap();
+        let table = KeysByToken::parse(b"gateway lookup:*\nsidecar report:t,u").unwrap();
         assert_eq!(allows(&table, "gateway", "t", Right::Lookup), Some(true));
         assert_eq!(allows(&table, "gateway", "t", Right::Report), Some(false));
         assert_eq!(allows(&table, "sidecar", "t", Right::Lookup), Some(false));
@@ -199,7 +208,7 @@ mod tests {
 
     #[test]
     fn tokens_with_the_same_name_are_one_client() {
-        let table = TenantTable::parse(b"a t name=x salt=s\nb infer:t name=x engines=own\nc infer:t\nd t").unwrap();
+        let table = KeysByToken::parse(b"a t name=x salt=s\nb infer:t name=x engines=own\nc infer:t\nd t").unwrap();
         let [a, b, c, d] = ["a", "b", "c", "d"].map(|token| table.get(&token_hash(token)).unwrap());
         assert_eq!(a.client, b.client);
         assert_ne!(c.client, d.client);
@@ -229,7 +238,7 @@ mod tests {
             ("a infer:t salt:secret", "a space within"),
             ("a # t", "has no tenant"),
         ] {
-            let error = TenantTable::parse(content.as_bytes()).unwrap_err().to_string();
+            let error = KeysByToken::parse(content.as_bytes()).unwrap_err().to_string();
             assert!(error.contains(part), "{error}");
             assert!(!error.contains("secret"), "{error}");
         }

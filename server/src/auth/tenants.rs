@@ -4,7 +4,7 @@
 
 pub use prefixd_net::keys::Right;
 
-use crate::auth::tenant_file::TenantTable;
+use crate::auth::tenant_file::KeysByToken;
 use crate::auth::{TokenHash, bearer, token_hash};
 use prefixd_net::keys::{ANY_TENANT, FindKey};
 use prefixd_net::reload::Reloadable;
@@ -19,7 +19,7 @@ pub const ALL_TENANTS: &str = ANY_TENANT;
 /// Checks the tenant tokens of calls on the gRPC port, and counts the results.
 #[derive(Default)]
 pub struct TenantTokens {
-    table: Option<Arc<Reloadable<TenantTable>>>,
+    table: Option<Arc<Reloadable<KeysByToken>>>,
     counts: Counts,
 }
 
@@ -48,7 +48,7 @@ impl CallerToken {
 
 impl TenantTokens {
     /// Accepts the tokens of a watched file; with `None` no token is required.
-    pub fn new(table: Option<Arc<Reloadable<TenantTable>>>) -> Arc<Self> {
+    pub fn new(table: Option<Arc<Reloadable<KeysByToken>>>) -> Arc<Self> {
         Arc::new(Self { table, counts: Counts::default() })
     }
 

@@ -3,7 +3,7 @@
 //! without the leading `--`.
 
 use crate::advice::findings::NO_FIX;
-use crate::auth::tenant_file::TenantTable;
+use crate::auth::tenant_file::KeysByToken;
 use crate::auth::token_file::TokenFileError;
 use crate::auth::token_review::{TokenReviewConfig, TokenReviewer};
 use crate::auth::token_set::TokenSet;
@@ -112,7 +112,7 @@ impl Credentials {
         let policy = startup_files.open(config, "policy-token-file", TokenSet::parse)?;
         let controller = startup_files.open(config, "controller-token-file", TokenSet::parse)?;
         let reviewer = open_token_reviewer(config, &mut startup_files)?;
-        let tenants = startup_files.open(config, "tenant-token-file", TenantTable::parse)?;
+        let tenants = startup_files.open(config, "tenant-token-file", KeysByToken::parse)?;
         let mut api_keys = Vec::new();
         for flag in config.extension.iter().flat_map(|extension| extension.key_flags) {
             api_keys.push(ApiKey::open(config, flag)?);

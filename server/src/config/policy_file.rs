@@ -108,7 +108,7 @@ impl PolicyFile {
                     tracing::error!(%error, "policy file is invalid, keeping its previous content");
                 }
             }
-            if node.leads() && node.view().policies() != self.set {
+            if node.is_leader() && node.view().policies() != self.set {
                 self.propose(&node).await;
             }
         }

@@ -174,15 +174,15 @@ impl Drop for RequestBytes {
     }
 }
 
-/// Charges an answer to the budget until dropped.
-pub(super) struct AnswerBytes {
+/// Charges an answer or a fully received request to the budget until dropped.
+pub(super) struct UnreclaimableBytes {
     budget: Arc<ByteBudget>,
     caller: Caller,
     bytes: usize,
 }
 
-impl AnswerBytes {
-    /// Charges an answer.
+impl UnreclaimableBytes {
+    /// Charges `bytes` to the caller's share for answers.
     ///
     /// # Errors
     /// RESOURCE_EXHAUSTED if the caller may not hold that much.
@@ -193,7 +193,7 @@ impl AnswerBytes {
     }
 }
 
-impl Drop for AnswerBytes {
+impl Drop for UnreclaimableBytes {
     fn drop(&mut self) {
         self.budget.with_held(|held| held.answer_bytes.remove(&self.caller, self.bytes));
     }
@@ -253,7 +253,7 @@ mod tests {
         let budget = ByteBudget::new(64 * MIB, Arc::default());
         let mut held = Vec::new();
         for (port, expected) in [(1, 16), (2, 8), (3, 4)] {
-            let own = std::iter::from_fn(|| AnswerBytes::new(budget.clone(), caller(port), MIB).ok());
+            let own = std::iter::from_fn(|| UnreclaimableBytes::new(budget.clone(), caller(port), MIB).ok());
             let own: Vec<_> = own.collect();
             assert_eq!(own.len(), expected);
             held.extend(own);

@@ -1,13 +1,13 @@
 //! LookupRoute. A lookup runs on the calling task and takes no lock. The index computes the answer; this module
 //! enforces the deadline, records metrics, and adds the headers that say how current the node is.
 
-use crate::grpc::call_bytes::AnswerBytes;
+use crate::grpc::call_bytes::UnreclaimableBytes;
 use crate::grpc::caller::Caller;
 use crate::grpc::deadline::{self, LookupTimer};
 use crate::grpc::{CLUSTER_HEADER, GrpcContext};
 use crate::metrics::lookups::LookupOutcome;
 use prefixd_index::limits::RESERVED_TENANT;
-use prefixd_index::{Gate, LookupRequest, LookupScratch, Prompt, Reason, ReplicaDepth, View};
+use prefixd_index::{Gate, LookupRequest, LookupScratch, Prompt, ReplicaDepth, View};
 use prefixd_proto::codec::decode_failed;
 use prefixd_proto::inferencecache::{LookupRouteRequest, LookupRouteResponse};
 use prefixd_proto::lookup_decoder::LookupDecoder;
@@ -49,8 +49,7 @@ impl GrpcContext {
         mut decoder: LookupDecoder,
         caller: Caller,
     ) -> Result<LookupRouteRequest, Status> {
-        // The byte budget can reclaim only requests that are still arriving, so this one is charged like an answer.
-        let _charge = AnswerBytes::new(self.call_bytes.clone(), caller, decoder.remaining_bytes())?;
+        let _charge = UnreclaimableBytes::new(self.call_bytes.clone(), caller, decoder.remaining_bytes())?;
         // Can't fail: the semaphore is never closed.
         let _permit = self.long_lookup_permits.acquire().await;
         loop {
@@ -71,18 +70,20 @@ impl GrpcContext {
         // Read before the lookup, so that the headers never claim a log entry that the answer lacks.
         let headers = self.lookup_headers(view.status().applied_index);
         let response = self.answer_and_record(&view, request, options).unwrap_or_else(|gate| {
-            let latency_us = self.record_outcome(&view, request.model, LookupOutcome::refused_by(gate), options);
+            let latency_us = self.measure_and_record(&view, request.model, LookupOutcome::refused_by(gate), options);
             let max_replicas = options.max_replicas;
             LookupReply { answer: Err(gate.reason()), adapter: request.adapter, latency_us, max_replicas }.message()
         });
         if !options.is_dry_run {
-            self.reporting.index_live.lookups.record(request, options.timer.started);
+            let recent_lookups = &self.reporting.index_live.lookups;
+            recent_lookups.record(request, options.timer.started);
         }
         (response, headers)
     }
 
     /// Returns the answer of the index, and records it in the metrics and the access counts. Fails with the *gate*, the
-    /// check that has refused the lookup, and then records nothing.
+    /// check that has refused the lookup, and then records nothing. The gate within an answer is no refusal by this
+    /// module: it says why the index found no PREFIX_MATCH.
     fn answer_and_record<B: AsRef<[u8]>>(
         &self,
         view: &View,
@@ -111,15 +112,15 @@ impl GrpcContext {
                     self.sample_gaps(view, request, now_us);
                 }
                 let outcome = LookupOutcome { reason: answer.reason, gate: answer.gate, hint_used: !answer.is_empty() };
-                let latency_us = self.record_outcome(view, request.model, outcome, options);
+                let latency_us = self.measure_and_record(view, request.model, outcome, options);
                 let max_replicas = options.max_replicas;
                 Ok(LookupReply { answer: Ok(answer), adapter: request.adapter, latency_us, max_replicas }.message())
             })
         })
     }
 
-    /// Records a lookup in the metrics, and returns its latency in microseconds.
-    fn record_outcome(&self, view: &View, model: &str, outcome: LookupOutcome, options: LookupOptions) -> i64 {
+    /// Returns the latency of a lookup in microseconds, and records its outcome unless it is a dry run.
+    fn measure_and_record(&self, view: &View, model: &str, outcome: LookupOutcome, options: LookupOptions) -> i64 {
         // Only known models become labels, so that callers can't create metric series.
         let known_model = view.has_model(model).then_some(model);
         let latency = options.timer.started.elapsed();
@@ -146,7 +147,7 @@ impl GrpcContext {
     pub(super) fn time_out_unread_lookup(&self) -> (LookupRouteResponse, HeaderMap) {
         let view = self.node.view();
         self.metrics.lookups.record(None, LookupOutcome::refused_by(Gate::Timeout), Duration::ZERO);
-        let reply = LookupReply { answer: Err(Reason::Timeout), adapter: "", latency_us: 0, max_replicas: 0 };
+        let reply = LookupReply::timed_out();
         (reply.message(), self.lookup_headers(view.status().applied_index))
     }
 
@@ -172,6 +173,7 @@ impl GrpcContext {
 /// Returns the length of the prompt in tokens. A request can state it in three ways, of which the largest counts.
 fn prompt_tokens<B>(request: &LookupRequest<'_, B>) -> i32 {
     let in_blocks = request.block_token_counts.iter().fold(0, |sum: i32, count| sum.saturating_add(*count));
+    // The tokens of the prompt text only stand in for ids that the caller hasn't sent.
     let id_count = match request.prompt {
         Prompt::Tokens(tokens) if request.token_ids.is_empty() => tokens.len(),
         _ => request.token_ids.len(),

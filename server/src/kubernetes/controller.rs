@@ -56,7 +56,7 @@ struct Scans {
 pub(super) async fn run(client: Client, node: Node, node_name: String, failures: Failures) {
     let controller = Controller { client, node, node_name, failures };
     loop {
-        while !controller.node.leads() {
+        while !controller.node.is_leader() {
             tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
         }
         let (outcomes_tx, outcomes_rx) = watch::channel(Outcomes::default());
@@ -70,7 +70,7 @@ pub(super) async fn run(client: Client, node: Node, node_name: String, failures:
 
 impl Controller {
     async fn leadership_lost(&self) {
-        while self.node.leads() {
+        while self.node.is_leader() {
             tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
         }
     }

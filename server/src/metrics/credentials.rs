@@ -7,7 +7,7 @@ use prefixd_net::reload::ReloadCounts;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
 
-pub(super) fn encode(
+pub(super) fn encode_with_reloads(
     encoder: &mut DescriptorEncoder<'_>,
     credentials: &Credentials,
     settings: &SettingsStatus,

@@ -51,6 +51,9 @@ pub const MAX_LABEL_BYTES: usize = 256;
 /// Label value of everything above the limit or unknown to the index.
 pub const OTHER: &str = "other";
 
+/// A model and its number of distinct prefixes.
+type ModelPrefixes = (Arc<str>, u64);
+
 /// Counters that the servers of a node update.
 #[derive(Debug, Default)]
 pub struct Metrics {
@@ -77,8 +80,8 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Decides which models keep a `model` label, given those in the index. Returns each with its number of prefixes.
-    fn update_model_labels(&self, models: &[(Arc<str>, u64)]) -> Vec<(Arc<str>, u64)> {
+    /// Decides which models keep a `model` label, given those in the index. Returns them.
+    fn update_model_labels(&self, models: &[ModelPrefixes]) -> Vec<ModelPrefixes> {
         let listed = {
             let mut labels = self.model_labels.lock();
             labels.update(models);
@@ -91,12 +94,15 @@ impl Metrics {
 
 /// Values read from the node for one scrape.
 struct Scrape {
+    /// The state of the node and its view of the cluster.
     status: NodeStatus,
+    /// Latencies and counts of writes and evictions.
     figures: NodeFigures,
     findings: Vec<Finding>,
     index: IndexStatus,
-    /// Each model with its number of distinct prefixes.
-    models: Vec<(Arc<str>, u64)>,
+    /// Registered engines that send stats in heartbeats. The totals of `index` count only logged stats.
+    heartbeat_stats: u64,
+    models: Vec<ModelPrefixes>,
     is_known_tenant: Box<dyn Fn(&str) -> bool>,
     credentials: Arc<Credentials>,
     engine_loads: EngineLoads,
@@ -124,39 +130,47 @@ impl Collector for NodeCollector {
         let listed = self.metrics.update_model_labels(&scrape.models);
         inference_cache::encode(&mut encoder, &listed, &scrape.figures, &*scrape.is_known_tenant)?;
         self.metrics.auth.encode(&mut encoder)?;
-        credentials::encode(&mut encoder, &scrape.credentials, &self.metrics.settings.lock())?;
+        credentials::encode_with_reloads(&mut encoder, &scrape.credentials, &self.metrics.settings.lock())?;
         self.metrics.lookups.encode(&mut encoder)?;
         self.metrics.ingest.encode(&mut encoder)?;
         self.metrics.connections.encode(&mut encoder)?;
         self.metrics.results.encode(&mut encoder)?;
-        let live_peers = self.metrics.links.connected().len() as f64;
-        let help = "Other nodes whose live state this node receives";
-        family::gauge(&mut encoder, "prefixd_live_peers", help, live_peers)?;
+        encode_live_peers(&mut encoder, &self.metrics.links)?;
         self.metrics.texts.encode(&mut encoder)?;
         engine_loads::encode_loads(&mut encoder, &scrape.engine_loads)?;
         engine_loads::encode_unplaced(&mut encoder, &scrape.unplaced_shares)?;
         self.metrics.policies.encode(&mut encoder)?;
-        let spans = traces::export::span_counts().map(|(result, count)| ([("result", result)], count));
-        family::counters(&mut encoder, "prefixd_exported_spans", "Spans sent to the OTLP collector", spans)?;
+        encode_exported_spans(&mut encoder)?;
         findings::encode(&mut encoder, &scrape.findings)?;
         process::encode(&mut encoder, scrape.process)?;
-        node::encode(&mut encoder, &scrape.status, &scrape.figures, &scrape.index)
+        node::encode(&mut encoder, &scrape.status, &scrape.figures, &scrape.index, scrape.heartbeat_stats)
     }
+}
+
+fn encode_live_peers(encoder: &mut DescriptorEncoder<'_>, links: &Links) -> fmt::Result {
+    let live_peers = links.connected().len() as f64;
+    let help = "Other nodes whose live state this node receives";
+    family::gauge(encoder, "prefixd_live_peers", help, live_peers)
+}
+
+fn encode_exported_spans(encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+    let spans = traces::export::span_counts().map(|(result, count)| ([("result", result)], count));
+    family::counters(encoder, "prefixd_exported_spans", "Spans sent to the OTLP collector", spans)
 }
 
 /// Registry that the /metrics page is encoded from.
 pub fn registry(metrics: Arc<Metrics>, node: Node, credentials: Arc<Credentials>) -> Registry {
     let scrape = move || {
         let view = node.view();
-        let mut index = view.status();
-        // The totals count only logged stats, but registered engines send theirs in heartbeats.
+        let index = view.status();
         let with_stats = view.heartbeats().into_iter().filter(|(_, heartbeat)| heartbeat.stats.is_some());
-        index.totals.stats_rows += with_stats.count() as u64;
+        let heartbeat_stats = with_stats.count() as u64;
         Scrape {
             status: node.status(),
             figures: node.figures(),
             findings: advice::findings::all(&node.admin_status(), &node.polled_members()),
             index,
+            heartbeat_stats,
             models: view.models(),
             engine_loads: engine_loads::read_loads(&view),
             unplaced_shares: engine_loads::read_unplaced(&view, node.now_us()),

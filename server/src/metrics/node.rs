@@ -14,6 +14,7 @@ pub(super) fn encode(
     status: &NodeStatus,
     figures: &NodeFigures,
     index: &IndexStatus,
+    heartbeat_stats: u64,
 ) -> fmt::Result {
     let build = [("version", env!("CARGO_PKG_VERSION"))];
     gauges(encoder, "prefixd_build_info", "Always 1; the label is the version", [(build, 1.0)])?;
@@ -26,7 +27,7 @@ pub(super) fn encode(
     encode_storage(encoder, status, figures)?;
     encode_disk(encoder, status)?;
     encode_clock(encoder, status)?;
-    encode_index(encoder, status, index)
+    encode_index(encoder, status, index, heartbeat_stats)
 }
 
 fn encode_raft(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Result {
@@ -130,7 +131,12 @@ fn encode_clock(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt
     gauge(encoder, "prefixd_stale_seconds", help, status.stale_ms as f64 / 1e3)
 }
 
-fn encode_index(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, index: &IndexStatus) -> fmt::Result {
+fn encode_index(
+    encoder: &mut DescriptorEncoder<'_>,
+    status: &NodeStatus,
+    index: &IndexStatus,
+    heartbeat_stats: u64,
+) -> fmt::Result {
     let totals = &index.totals;
     let per_entry = if totals.entries == 0 { 0.0 } else { index.bytes as f64 / totals.entries as f64 };
     gauge(encoder, "prefixd_index_entries", "Entries in the index", totals.entries as f64)?;
@@ -140,7 +146,7 @@ fn encode_index(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, index:
     gauge(encoder, "prefixd_index_bytes_per_entry", "Memory of an entry", per_entry)?;
     let dead = totals.dead_entries as f64;
     gauge(encoder, "prefixd_index_dead_entries", "Entries of cleared replicas that are not removed yet", dead)?;
-    gauge(encoder, "prefixd_index_stats_rows", "Replicas with stats", totals.stats_rows as f64)?;
+    gauge(encoder, "prefixd_index_stats_rows", "Replicas with stats", (totals.stats_rows + heartbeat_stats) as f64)?;
     let help = "Ingest sessions kept to detect repeated batches";
     gauge(encoder, "prefixd_index_sessions", help, totals.sessions as f64)?;
     counter(encoder, "prefixd_sweeps", "Expiry sweeps applied", status.sweeps)

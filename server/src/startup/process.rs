@@ -401,7 +401,7 @@ async fn fatal_failure(node: &Node) -> anyhow::Error {
     if !node.is_standalone() {
         return anyhow!(failure);
     }
-    node.give_up_disk_if_failed();
+    node.mark_disk_failed_after_fatal_error();
     std::future::pending().await
 }
 

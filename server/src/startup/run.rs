@@ -242,7 +242,7 @@ impl RunningNode {
         let waits_for_clients = self.needs_notice || !self.responses_ended.is_cancelled();
         if waits_for_clients {
             // A failed node must not vote or acknowledge log entries in the meantime.
-            self.node.give_up_disk_if_failed();
+            self.node.mark_disk_failed_after_fatal_error();
         }
         if self.needs_notice {
             tokio::time::sleep(budget.notice.saturating_sub(self.stopping_for())).await;

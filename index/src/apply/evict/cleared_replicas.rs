@@ -78,7 +78,7 @@ impl Index {
     fn purge_same_age(&mut self, guard: &CatalogGuard<'_>, clear_number: u64, limit: u64) -> u64 {
         let Some(&replica) = self.cleared.get(&clear_number) else { return 0 };
         let Some(top) = self.first_of_replica(replica, RankBy::Age) else { return 0 };
-        match self.evict_same_age(guard, &[replica], top.first.seen_us, limit) {
+        match self.evict_same_age(guard, &[replica], top.first.rank.seen_us, limit) {
             Some(evictions) => evictions.iter().map(|eviction| eviction.entries).sum(),
             None => self.purge_replica(guard, clear_number, limit),
         }

@@ -107,7 +107,7 @@ impl Index {
         let rank_by = self.tenants[excess.tenant].rank_by();
         // Evicting from a single replica must stop at the rank of the next replica's victim.
         let bound = self.orders.victims.iter(excess.tenant).nth(1).map(VictimKey::rank);
-        let seen_us = candidate.top.first.seen_us;
+        let seen_us = candidate.top.first.rank.seen_us;
         let group = Some(AgeGroup { tenant: excess.tenant, seen_us });
         if rank_by == RankBy::Age && *skipped_group != group {
             if let Some(evicted_count) = self.evict_same_age_victims(guard, excess, seen_us, budget) {

@@ -25,7 +25,7 @@ struct PrefixesBySlab(BTreeMap<u32, Vec<RankedEntry>>);
 impl PrefixesBySlab {
     /// First prefix of a slab in eviction order.
     fn first(&mut self, store: &Store, slab: u32) -> Option<RankedEntry> {
-        if let Some(first) = store.first_of_only_span(slab) {
+        if let Some(first) = store.next_to_evict_of_only_span(slab) {
             return Some(first);
         }
         let prefixes = self.0.entry(slab).or_default();
@@ -186,7 +186,7 @@ impl Index {
         // A span is evicted from its end toward its start.
         let span_has_more = top.first.span_start < top.first.position;
         if span_has_more && let [slot] = slots[..] {
-            let ranges = self.store.first_entries(top.position(), slot, RankBy::Age, top.next, limit);
+            let ranges = self.store.ranges_to_evict(top.position(), slot, RankBy::Age, top.next, limit);
             let removed = self.remove_from_slot(guard, &top, slot, &ranges);
             return Evicted { prefixes: removed, entries: removed };
         }

@@ -31,7 +31,8 @@ impl Index {
         applied.expired_stats += expired_stats;
         let expired_sessions = self.sessions.expire(self.time_us, self.meta.session_ttl_us, full_budget);
         let expired_engines = self.expire_engines(&guard, full_budget);
-        self.sweep_was_full = budget == 0 || [expired_stats, expired_sessions, expired_engines].contains(&full_budget);
+        self.sweep_exhausted_budget =
+            budget == 0 || [expired_stats, expired_sessions, expired_engines].contains(&full_budget);
     }
 
     /// Removes at most `limit` expired entries, oldest first. Returns how many.
@@ -41,7 +42,7 @@ impl Index {
         let mut skipped_group_us = None;
         while expired < limit {
             let Some(candidate) = self.first_expired() else { break };
-            let seen_us = candidate.top.first.seen_us;
+            let seen_us = candidate.top.first.rank.seen_us;
             if skipped_group_us != Some(seen_us) {
                 if let Some(count) = self.expire_same_age(guard, seen_us, limit - expired, applied) {
                     expired += count;

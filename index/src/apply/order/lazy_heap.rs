@@ -56,7 +56,7 @@ struct ExactKey {
 impl ExactKey {
     fn new(entry: &SlabEntry) -> Self {
         let SlabEntry { slab, partition, first } = entry;
-        Self { rank: first.rank(), slab: *slab, partition: Arc::clone(partition), hash: first.hash.clone() }
+        Self { rank: first.rank, slab: *slab, partition: Arc::clone(partition), hash: first.hash.clone() }
     }
 
     fn coarse_rank(&self) -> u128 {
@@ -64,9 +64,7 @@ impl ExactKey {
     }
 
     fn describes(&self, entry: &SlabEntry) -> bool {
-        self.rank == entry.first.rank()
-            && Arc::ptr_eq(&self.partition, &entry.partition)
-            && self.hash == entry.first.hash
+        self.rank == entry.first.rank && Arc::ptr_eq(&self.partition, &entry.partition) && self.hash == entry.first.hash
     }
 }
 
@@ -212,7 +210,7 @@ impl LazyHeap {
                 });
             }
             let first = &entry.first;
-            let bound = LowerBound::new(first.accesses, first.seen_us, slab);
+            let bound = LowerBound::new(first.rank.accesses, first.rank.seen_us, slab);
             if bound.coarse_rank() > key.coarse_rank() {
                 // The slab may not be due for a long time, and a bound takes less memory than an exact key.
                 PeekMut::pop(top);
@@ -220,7 +218,7 @@ impl LazyHeap {
             } else {
                 *top = Reverse(ExactKey::new(&entry));
                 drop(top);
-                self.newest_exact_us = self.newest_exact_us.max(Some(first.seen_us));
+                self.newest_exact_us = self.newest_exact_us.max(Some(first.rank.seen_us));
                 last_read = Some(entry);
             }
         }
@@ -254,13 +252,13 @@ impl LazyHeap {
             return None;
         };
         let first = &entry.first;
-        let new_bound = LowerBound::new(first.accesses, first.seen_us, slab);
+        let new_bound = LowerBound::new(first.rank.accesses, first.rank.seen_us, slab);
         if new_bound.coarse_rank() > old_bound.coarse_rank() {
             *top = Reverse(new_bound);
             return None;
         }
         PeekMut::pop(top);
-        self.newest_exact_us = self.newest_exact_us.max(Some(first.seen_us));
+        self.newest_exact_us = self.newest_exact_us.max(Some(first.rank.seen_us));
         self.exact.push(Reverse(ExactKey::new(&entry)));
         Some(entry)
     }

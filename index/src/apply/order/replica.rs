@@ -12,7 +12,6 @@ use crate::apply::order::lazy_heap::{HeapTop, LazyHeap, SlabEntry};
 use crate::catalog::names::Replica;
 use crate::digest::NameHash;
 use crate::store::{ChainTail, RankBy, SlabEdit};
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -137,7 +136,7 @@ impl Index {
         let Self { replicas, store, .. } = self;
         let replica = &mut replicas[replica_number];
         let slot = replica.shared.domain_slot();
-        let first_rank = |slab, rank_by| store.first_of(slab, slot, rank_by).map(|first| first.rank());
+        let first_rank = |slab, rank_by| store.next_to_evict(slab, slot, rank_by).map(|first| first.rank);
         let mut becomes_dirty = false;
         if edit.merged > 0 {
             replica.by_age.slabs_merged(edit.merged);
@@ -179,7 +178,7 @@ impl Index {
             (RankBy::Accesses, None) | (RankBy::Age, _) => &mut replica.by_age,
         };
         heap.first(|slab| {
-            let first = store.first_of(slab, slot, rank_by)?;
+            let first = store.next_to_evict(slab, slot, rank_by)?;
             let partition = partitions.get(store.partition_of(slab)?)?;
             Some(SlabEntry { slab, partition: Arc::clone(&partition.shared), first })
         })
@@ -257,13 +256,13 @@ impl Index {
         let Self { replicas, orders, .. } = self;
         let Some(replica) = replicas.get_mut(replica_number) else { return KeyCheck::Outdated };
         if let (Some(key), Some(top)) = (&replica.order_keys.victim, &top)
-            && key.accesses == top.first.accesses
+            && key.accesses == top.first.rank.accesses
             && is_current(&key.age, top)
         {
             return KeyCheck::Current(top.clone());
         }
         let new =
-            top.as_ref().map(|top| VictimKey { accesses: top.first.accesses, age: age_key(&replica.shared, top) });
+            top.as_ref().map(|top| VictimKey { accesses: top.first.rank.accesses, age: age_key(&replica.shared, top) });
         replica.order_keys.victim_entry = top;
         if let Some(old) = std::mem::replace(&mut replica.order_keys.victim, new) {
             orders.victims.remove(tenant_number, &old);
@@ -292,16 +291,16 @@ impl Index {
 
 /// True if the key matches the entry.
 fn is_current(key: &AgeKey, top: &HeapTop) -> bool {
-    key.last_seen_us == top.first.seen_us
-        && key.tokens.0 == top.first.tokens
+    key.last_seen_us == top.first.rank.seen_us
+        && key.tokens == top.first.rank.tokens
         && Arc::ptr_eq(&key.partition, &top.partition)
         && key.hash == top.first.hash
 }
 
 fn age_key(replica: &Arc<Replica>, top: &HeapTop) -> AgeKey {
     AgeKey {
-        last_seen_us: top.first.seen_us,
-        tokens: Reverse(top.first.tokens),
+        last_seen_us: top.first.rank.seen_us,
+        tokens: top.first.rank.tokens,
         partition: Arc::clone(&top.partition),
         hash: top.first.hash.clone(),
         replica: Arc::clone(replica),

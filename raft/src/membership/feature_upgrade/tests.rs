@@ -55,7 +55,7 @@ async fn eventually(what: &str, holds: impl Fn() -> bool) {
 }
 
 fn all_ready(nodes: &[Node]) -> bool {
-    nodes.iter().all(Node::is_ready) && nodes.iter().any(Node::leads)
+    nodes.iter().all(Node::is_ready) && nodes.iter().any(Node::is_leader)
 }
 
 fn level(node: &Node) -> u32 {
@@ -103,7 +103,7 @@ async fn waits_for_the_oldest_member_and_never_lowers_the_level() {
         .change_membership(ChangeRequest::TransferLeader(Some("n0".into())), Origin::Operator, None)
         .await
         .unwrap();
-    eventually("n0 leads", || nodes[0].leads()).await;
+    eventually("n0 leads", || nodes[0].is_leader()).await;
 
     // n2 supports only level 1.
     let mut held = None;
@@ -128,7 +128,7 @@ async fn waits_for_the_oldest_member_and_never_lowers_the_level() {
     // An older release can neither join nor restart.
     let member = wire::Member { node_id: 99, name: "n2".into(), ..Default::default() };
     let cluster_id = nodes[0].cluster_id().unwrap().to_be_bytes().to_vec().into();
-    let leader = nodes.iter().find(|node| node.leads()).unwrap();
+    let leader = nodes.iter().find(|node| node.is_leader()).unwrap();
     let request = wire::JoinRequest { member: Some(member), feature_max: 1, cluster_id, ..Default::default() };
     let answer = leader.inner.membership.answer_join(request).await;
     assert!(answer.reason.contains("feature level 2, the joining release reads up to 1"), "{answer:?}");

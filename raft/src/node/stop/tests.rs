@@ -37,7 +37,7 @@ async fn writes_resume_when_the_named_successor_is_down() {
     let nodes = three(Timing::default()).await;
     let began = Instant::now();
     let leader = loop {
-        if let Some(leader) = nodes.iter().position(|(node, _)| node.leads()) {
+        if let Some(leader) = nodes.iter().position(|(node, _)| node.is_leader()) {
             break leader;
         }
         assert!(began.elapsed() < PATIENCE, "no leader");

@@ -168,7 +168,7 @@ async fn restores_a_backup_under_a_new_cluster_id() {
         ready(&node).await;
         let status = node.status();
         assert_eq!((status.cluster_id, status.incarnation), (Some(restored.cluster_id), opened));
-        assert_eq!(node.digest(Some(before.applied.unwrap().index)).map(|(_, digest)| digest), Some(before.digest));
+        assert_eq!(node.digest_at(before.applied.unwrap().index), Some(before.digest));
         assert!(status.term > 3 && status.members.len() == 1, "{status:?}");
         if opened == 1 {
             assert_eq!((node.totals().entries, node.totals().sessions), (before.totals.entries, 2));
@@ -305,7 +305,7 @@ async fn takes_consistent_backups_under_load_one_at_a_time() {
         drop(parts);
         let contents = verify(&path).unwrap();
         let at = contents.header.last.index;
-        assert_eq!(node.digest(Some(at)).map(|(_, digest)| digest), Some(contents.header.digest), "at {at}");
+        assert_eq!(node.digest_at(at), Some(contents.header.digest), "at {at}");
         // The lock is released shortly after the last part.
         while node.inner.backups.lock.try_lock().is_err() {
             tokio::time::sleep(std::time::Duration::from_millis(1)).await;

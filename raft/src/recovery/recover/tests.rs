@@ -13,7 +13,7 @@ const NEW: u128 = 8;
 
 async fn ready(node: &Node) {
     let began = Instant::now();
-    while !(node.is_ready() && node.leads()) {
+    while !(node.is_ready() && node.is_leader()) {
         assert!(began.elapsed() < PATIENCE, "{:?}", node.unready_reason());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

@@ -91,7 +91,8 @@ impl RefusalRules {
     fn detect_fault(&mut self, own: &Observation, now: Instant) -> Option<Refusal> {
         let Timing { heartbeat, election_min, election_max, .. } = self.timing;
         let is_a_peer_current = own.peer_staleness < election_max;
-        let is_much_staler = own.staleness >= election_min && own.staleness >= own.peer_staleness * BEHIND_FACTOR;
+        let is_much_staler =
+            own.staleness >= election_min && own.staleness >= own.peer_staleness.saturating_mul(BEHIND_FACTOR);
         let behind_for = self.behind.update(is_a_peer_current && is_much_staler, now);
         let unreachable_for = self.unreachable.update(is_a_peer_current && own.is_leader_unreachable, now);
 

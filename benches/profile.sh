@@ -10,8 +10,8 @@ perf report -i "$data" --stdio -g none --sort dso,sym -F overhead,dso,sym 2>/dev
     /^ *[0-9.]+%/ {
         share = $1 + 0; name = $0
         if (name ~ /\[k\]/) layer = "system"
-        else if (name ~ /prefixd_index::/) layer = "index"
-        else if (name ~ /prost|prefixd_proto::|tonic::codec|tonic_prost/) layer = "protobuf and gRPC frames"
+        else if (name ~ /prefixd_(index|fingerprint)::/) layer = "index"
+        else if (name ~ /prost|prefixd_(proto|api)::|tonic::codec|tonic_prost/) layer = "protobuf and gRPC frames"
         else if (name ~ /h2::|hyper|http::|http_body|tonic::|tower|httpdate|bytes::/) layer = "HTTP/2"
         else if (name ~ /tokio::|mio::|futures|parking_lot/) layer = "runtime"
         else if (name ~ /malloc|free|calloc|realloc|mi_|unlink_chunk|arena/) layer = "allocator"

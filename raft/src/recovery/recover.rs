@@ -10,7 +10,7 @@ use crate::entry_codec;
 use crate::member::Member;
 use crate::recovery::assessment::{DiskPosition, PeerLiveness, RecoveryAssessment, assess};
 use crate::state::apply_thread::{AppliedState, SnapshotPoint};
-use crate::state::snapshot_codec::{self, log_set_aside, set_aside};
+use crate::state::snapshot_codec::{self, log_set_aside};
 use crate::state::snapshot_load::{MissingSnapshot, load_snapshot};
 use crate::transport::channels::Dialer;
 use crate::transport::disk_history::pos_from_wire;
@@ -269,7 +269,7 @@ impl SurvivingDisk {
         Ok(identity.write(&self.dir.identity_path())?)
     }
 
-    /// Replaces the old cluster's vote, purges its log and sets its snapshots aside. The node can start even if this is
+    /// Replaces the old cluster's vote, purges its log and deletes its snapshots. The node can start even if this is
     /// interrupted.
     fn drop_old_cluster(&self, snapshot_pos: LogPos) -> Result<(), RecoverError> {
         let voted_term = self.log.state().vote.map_or(0, |vote| vote.term);
@@ -279,10 +279,8 @@ impl SurvivingDisk {
         self.log.purge(snapshot_pos)?;
         self.log.save_committed(Some(snapshot_pos));
         self.log.close()?;
-        // The latest generation comes first, and is the snapshot of the new cluster.
-        for old in self.snapshots.generations().into_iter().skip(1) {
-            set_aside(&self.snapshots, &old, "it belongs to the cluster before the recovery")?;
-        }
+        // The latest snapshot is that of the new cluster.
+        self.snapshots.keep_only_latest();
         Ok(())
     }
 }

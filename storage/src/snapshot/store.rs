@@ -82,7 +82,7 @@ impl SnapshotStore {
         }
         let (mut generations, mut set_aside) = Generations::recover(dir)?;
         set_aside.extend(generations.set_aside_until_intact(dir)?);
-        generations.prune();
+        generations.prune(KEPT_GENERATIONS);
         sync_dir(dir).map_err(SnapshotError::io(dir))?;
         Ok((SnapshotStore::new(dir, generations), set_aside))
     }
@@ -128,6 +128,11 @@ impl SnapshotStore {
     /// Returns the kept generations, the latest first.
     pub fn generations(&self) -> Vec<Arc<Generation>> {
         self.inner.generations.lock().ranked.iter().map(|kept| kept.generation.clone()).collect()
+    }
+
+    /// Deletes all generations except the latest, each as soon as nothing uses it.
+    pub fn keep_only_latest(&self) {
+        self.inner.generations.lock().prune(1);
     }
 
     /// Sets a damaged generation aside, and then older ones until the latest one is intact or none is left.
@@ -182,7 +187,7 @@ impl StoreInner {
         let mut generations = self.generations.lock();
         let generation = Arc::new(Generation::new(path, stored));
         generations.insert(number, generation.clone());
-        generations.prune();
+        generations.prune(KEPT_GENERATIONS);
         Ok(generation)
     }
 }
@@ -235,9 +240,9 @@ impl Generations {
         Ok(set_aside)
     }
 
-    /// Removes all but the latest generations. Their files are deleted once no reader uses them.
-    fn prune(&mut self) {
-        for old in self.ranked.drain(KEPT_GENERATIONS.min(self.ranked.len())..) {
+    /// Removes all but the latest `kept` generations. Their files are deleted once no reader uses them.
+    fn prune(&mut self, kept: usize) {
+        for old in self.ranked.drain(kept.min(self.ranked.len())..) {
             old.generation.delete_on_drop();
         }
     }

@@ -115,6 +115,14 @@ async fn resumes_an_interrupted_recovery() {
     serves(dir.path(), digest).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leaves_no_snapshot_of_the_old_cluster_on_the_disk() {
+    let (dir, _) = one_of_three().await;
+    opened(dir.path()).recover(9).unwrap();
+    opened(dir.path()).recover(NEW).unwrap();
+    assert_eq!(std::fs::read_dir(dir.path().join("snapshots")).unwrap().count(), 1);
+}
+
 #[test]
 fn rejects_a_directory_without_a_node() {
     let dir = tempfile::tempdir().unwrap();

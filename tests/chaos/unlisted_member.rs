@@ -69,7 +69,7 @@ async fn an_unlisted_member_is_reached_at_its_new_address() {
         producer.report_all(&cluster, UNLISTED, first + 20..first + 40).await;
         cluster.wait_ready().await;
         ctl_ok(&cluster, 0, &["transfer-leader", "--to", "n3"]).await;
-        assert_eq!(cluster.any_leader().await, UNLISTED);
+        assert_eq!(cluster.leader().await, UNLISTED);
         producer.report_all(&cluster, 0, first + 40..first + 50).await;
         ctl_ok(&cluster, 0, &["transfer-leader", "--to", "n1"]).await;
         producer.report_all(&cluster, UNLISTED, first + 50..first + 60).await;

@@ -10,7 +10,7 @@ from engines import SidecarEngine
 
 
 class Faults:
-    """A restart would hide a leak, so only the two faults of all nodes restart the first node, and they happen early."""
+    """A restart or a recovery would hide a leak, so the first node undergoes them only early in the run."""
 
     def __init__(self, cluster, gateways, durable_reports, seed):
         self.cluster = cluster
@@ -34,13 +34,12 @@ class Faults:
             self.upgrade_a_node,
             self.renew_the_certificates,
             self.restore_a_backup,
-            self.lose_two_disks,
             self.kill_sidecars,
             self.replace_sidecars,
             self.restart_engines,
             self.lose_events,
         ]
-        early_faults = [self.kill_all_nodes, self.lose_all_disks, *self.random.sample(faults, 2)]
+        early_faults = [self.kill_all_nodes, self.lose_all_disks, self.lose_two_disks, *self.random.sample(faults, 2)]
         yield from self.random.sample(early_faults, len(early_faults))
         while True:
             yield from self.random.sample(faults, len(faults))

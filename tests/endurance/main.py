@@ -137,6 +137,9 @@ class Run:
         self.results.check_growth(SIDECARS)
         self.results.record_recall(self.turn_lookups())
         self.results.plot("endurance.svg")
+        for gateway in self.gateways:
+            for engine in gateway.engines:
+                await engine.stop()
         return self.results.failures
 
 

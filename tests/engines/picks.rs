@@ -17,7 +17,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 const SYSTEM_MESSAGES: usize = 4;
-const SYSTEM_WORDS: usize = 400;
+const SYSTEM_WORDS: usize = 100;
+/// Length of the first question. Both engines soon have all system messages, so a hit depends on the choice of an engine
+/// only for a conversation's own words.
+const FIRST_QUESTION_WORDS: usize = 340;
 const QUESTION_WORDS: usize = 40;
 const ANSWER_TOKENS: usize = 8;
 const TURNS: usize = 6;
@@ -29,6 +32,8 @@ const THINKING_TIME: Duration = Duration::from_millis(600);
 const MOCK_SPEEDUP: u32 = 1;
 /// Enough for all chats.
 const CACHE_TOKENS: usize = 120_000;
+/// Least share of the hits of perfect routing that the picker must reach.
+const MIN_SHARE: f64 = 0.95;
 
 /// Three nodes that pick endpoints, two engines, and Envoy.
 struct Deployment {
@@ -144,8 +149,9 @@ impl Traffic {
         let mut rng = StdRng::seed_from_u64(seed);
         while goes_on() {
             let mut chat = Chat::new(self.systems[rng.random_range(..self.systems.len())].clone());
-            for _ in 0..TURNS {
-                chat = chat.with(words(&mut rng, QUESTION_WORDS));
+            for turn in 0..TURNS {
+                let length = if turn == 0 { FIRST_QUESTION_WORDS } else { QUESTION_WORDS };
+                chat = chat.with(words(&mut rng, length));
                 let prompt = chat.token_ids();
                 let cacheable = self.shared_tokens(&prompt);
                 let answer = match ask(&self.url, &chat, ANSWER_TOKENS).await {
@@ -193,6 +199,14 @@ impl Traffic {
     }
 }
 
+/// Returns [`Figures::cached_share`] for an Envoy that doesn't consult prefixd.
+async fn cached_share_without_picker(deployment: &Deployment, rng: &mut StdRng) -> f64 {
+    let ports: Vec<u16> = deployment.engines.iter().map(Engine::port).collect();
+    let envoy = Envoy::without_picker(envoy::example(), &deployment.cluster, &ports).await;
+    let traffic = Traffic::new(envoy.url(), deployment, rng);
+    traffic.run(rng, 1).await.cached_share()
+}
+
 /// Requests that the nodes sent to each engine.
 async fn picks(deployment: &Deployment) -> HashMap<String, f64> {
     let mut picks = HashMap::new();
@@ -218,6 +232,9 @@ async fn envoy_sends_chats_where_their_prefix_is_cached() {
     // The first conversations bring the system messages into the caches.
     single.run(&mut rng, 1).await;
     let perfect = single.run(&mut rng, 1).await.cached_share();
+    let without_picker = cached_share_without_picker(&deployment, &mut rng).await / perfect;
+    println!("without the picker: {:.1}% of what perfect routing finds", without_picker * 100.0);
+    assert!(without_picker < MIN_SHARE, "these chats don't need the picker");
     let traffic = Traffic::new(deployment.envoy.url(), &deployment, &mut rng);
     let warm_up = traffic.run(&mut rng, 1).await;
     let figures = traffic.run(&mut rng, 3).await;
@@ -238,7 +255,7 @@ async fn envoy_sends_chats_where_their_prefix_is_cached() {
         "not every request was picked by a node\n{}",
         deployment.logs()
     );
-    assert!(share >= 0.95, "{figures:?}");
+    assert!(share >= MIN_SHARE, "{figures:?}");
     let mean = total / 2.0;
     assert!(requests.values().all(|count| (count - mean).abs() <= 0.1 * mean), "{requests:?}");
 

@@ -119,14 +119,13 @@ impl PackedHashes {
     fn push(&mut self, hash: &[u8]) {
         let hash = if hash.len() <= usize::from(u8::MAX) { hash } else { &[] };
         let width = hash.len() as u8;
-        if self.width == MIXED_WIDTHS {
-            let is_first = self.widths.is_empty();
-            if is_first && width > 0 {
-                self.width = width;
-            } else {
-                self.widths.push(width);
-            }
+        let is_first = self.width == MIXED_WIDTHS && self.widths.is_empty();
+        if is_first && width > 0 {
+            self.width = width;
+        } else if self.width == MIXED_WIDTHS {
+            self.widths.push(width);
         } else if self.width != width {
+            // The hashes no longer have a common length.
             self.widths = vec![self.width; self.len()];
             self.widths.push(width);
             self.width = MIXED_WIDTHS;
@@ -267,6 +266,12 @@ impl EntryGroup {
 }
 
 impl Delta {
+    /// Name of the tenant.
+    pub fn tenant(&self) -> &str {
+        let (tenant, ..) = self.names();
+        tenant
+    }
+
     /// Names of tenant, model and replica.
     pub fn names(&self) -> (&str, &str, &str) {
         match self {

@@ -43,16 +43,16 @@ pub struct PortConfigs {
     server: Arc<ServerConfig>,
     /// For HTTP ports that share the certificate of the gRPC port, but ask for no client certificate. Only the
     /// gRPC port has one; the other ports use `server` for HTTP.
-    http: Option<Arc<ServerConfig>>,
+    shared_http: Option<Arc<ServerConfig>>,
     /// For connections to other nodes; only the node port has one.
-    client: Option<Arc<ClientConfig>>,
+    node_client: Option<Arc<ClientConfig>>,
 }
 
 impl PortConfigs {
     /// Creates the part that all ports have. With `client_roots`, clients must present a certificate.
     fn new(identity: Identity, client_roots: Option<RootCertStore>, alpn: &[u8]) -> Result<Self, TlsError> {
         let server = server_config(identity.clone(), client_roots.clone(), alpn)?;
-        Ok(Self { identity, client_roots, loaded_at: Instant::now(), server, http: None, client: None })
+        Ok(Self { identity, client_roots, loaded_at: Instant::now(), server, shared_http: None, node_client: None })
     }
 }
 
@@ -76,8 +76,8 @@ impl PortCertificates {
         Self::open(files, |contents| {
             let identity = parse_identity(contents)?;
             let client_roots = contents.get(CA_FILE_INDEX).map(parse_ca).transpose()?;
-            let http = Some(server_config(identity.clone(), None, ALPN_HTTP)?);
-            Ok(PortConfigs { http, ..PortConfigs::new(identity, client_roots, ALPN_GRPC)? })
+            let shared_http = Some(server_config(identity.clone(), None, ALPN_HTTP)?);
+            Ok(PortConfigs { shared_http, ..PortConfigs::new(identity, client_roots, ALPN_GRPC)? })
         })
     }
 
@@ -111,11 +111,12 @@ impl PortCertificates {
             let ca = contents.get(CA_FILE_INDEX).ok_or(MissingFile::Ca)?;
             let roots = parse_ca(ca)?;
             identity.verify(roots.clone()).map_err(|error| ca.error(error))?;
-            let client = Some(client_config(roots.clone(), Some(identity.clone()), Some(ALPN_GRPC))?);
-            Ok(PortConfigs { client, ..PortConfigs::new(identity, Some(roots), ALPN_GRPC)? })
+            let node_client = Some(client_config(roots.clone(), Some(identity.clone()), Some(ALPN_GRPC))?);
+            Ok(PortConfigs { node_client, ..PortConfigs::new(identity, Some(roots), ALPN_GRPC)? })
         })
     }
 
+    /// Loads `files`, which are the certificate, the key and optionally the CA, in this order.
     fn open(
         files: Vec<FlagFile>,
         build: impl Fn(&[FileContent]) -> Result<PortConfigs, BoxError> + Send + Sync + 'static,
@@ -140,7 +141,7 @@ impl PortCertificates {
 
     fn http_tls_with_alpn(&self, protocols: &'static [&'static [u8]]) -> PortTls {
         self.port_tls(move |configs| {
-            let mut config = ServerConfig::clone(configs.http.as_ref().unwrap_or(&configs.server));
+            let mut config = ServerConfig::clone(configs.shared_http.as_ref().unwrap_or(&configs.server));
             config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
             AcceptConfig::Standard(Arc::new(config))
         })
@@ -149,17 +150,17 @@ impl PortCertificates {
     /// Returns a [`PortTls`] that calls `choose` with the current configurations for each accepted connection.
     pub fn port_tls(&self, choose: impl Fn(&PortConfigs) -> AcceptConfig + Send + Sync + 'static) -> PortTls {
         let configs = self.configs.clone();
-        PortTls { server: Arc::new(move || choose(&configs.current())), handshakes: self.handshakes.clone() }
+        PortTls { accept_config: Arc::new(move || choose(&configs.current())), handshakes: self.handshakes.clone() }
     }
 
     /// Returns the configuration of the node port and of connections to other nodes; `None` for other ports.
     pub fn node_tls(&self) -> Option<NodeTls> {
-        let is_node_port = self.configs.current().client.is_some();
+        let is_node_port = self.configs.current().node_client.is_some();
         if !is_node_port {
             return None;
         }
         let configs = self.configs.clone();
-        let client = move || configs.current().client.clone().expect("a reload builds the same configurations");
+        let client = move || configs.current().node_client.clone().expect("a reload builds the same configurations");
         Some(NodeTls { port: self.server_tls(), client: Arc::new(client) })
     }
 

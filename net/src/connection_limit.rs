@@ -44,10 +44,10 @@ pub fn connections_for_memory(node_bytes: u64) -> usize {
 /// Limits the number of connections of a port.
 #[derive(Clone, Debug)]
 pub struct ConnectionLimiter {
-    free: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     limit: usize,
     at_limit: AtLimit,
-    memory: Option<Arc<MemoryGuard>>,
+    memory_guard: Option<Arc<MemoryGuard>>,
     /// Number of connections closed because of the limit.
     closed_at_limit: Arc<AtomicU64>,
     connections: Arc<Mutex<Connections>>,
@@ -62,21 +62,24 @@ enum AtLimit {
     EvictLargestCaller,
 }
 
-/// The connections that weren't evicted, by id. Ids increase, so the oldest connection comes first.
+/// Increases with each connection, so that the oldest connection sorts first.
+type ConnectionId = u64;
+
+/// The connections that weren't evicted.
 #[derive(Debug, Default)]
 struct Connections {
-    unauthorized: BTreeMap<u64, Arc<ConnectionState>>,
-    authorized: BTreeMap<u64, Arc<ConnectionState>>,
+    unauthorized: BTreeMap<ConnectionId, Arc<ConnectionState>>,
+    authorized: BTreeMap<ConnectionId, Arc<ConnectionState>>,
     /// Number of authorized connections by caller.
     by_caller: CallerUsage<u64>,
-    last_id: u64,
+    last_id: ConnectionId,
     /// Number of open HTTP/2 streams beyond the first stream of each connection.
     extra_streams: usize,
 }
 
 #[derive(Debug)]
 struct ConnectionState {
-    id: u64,
+    id: ConnectionId,
     /// Cancelled when the connection must close.
     eviction: CancellationToken,
     /// Cancelled when it has closed.
@@ -102,6 +105,21 @@ struct Refusals {
 }
 
 impl ConnectionState {
+    fn new(id: ConnectionId, remote_addr: SocketAddr) -> Self {
+        Self {
+            id,
+            eviction: CancellationToken::new(),
+            closed: CancellationToken::new(),
+            requests: AtomicUsize::new(0),
+            streams: AtomicUsize::new(0),
+            caller: OnceLock::new(),
+            remote_addr,
+            certificate_name: OnceLock::new(),
+            idle_since: Mutex::new(Instant::now()),
+            refusals: Mutex::new(Refusals { since: Instant::now(), count: 0 }),
+        }
+    }
+
     fn is_idle(&self) -> bool {
         self.requests.load(Ordering::Relaxed) == 0
     }
@@ -112,7 +130,7 @@ impl Connections {
         self.unauthorized.len() + self.authorized.len()
     }
 
-    fn remove(&mut self, id: u64) -> Option<Arc<ConnectionState>> {
+    fn remove(&mut self, id: ConnectionId) -> Option<Arc<ConnectionState>> {
         let Some(state) = self.authorized.remove(&id) else { return self.unauthorized.remove(&id) };
         if let Some(caller) = state.caller.get() {
             self.by_caller.remove(caller, 1);
@@ -121,7 +139,7 @@ impl Connections {
     }
 
     /// Returns the id of the connection to evict for a new connection.
-    fn victim(&self, at_limit: AtLimit) -> Option<u64> {
+    fn victim(&self, at_limit: AtLimit) -> Option<ConnectionId> {
         let oldest_unauthorized = self.unauthorized.values().next();
         let has_many_unauthorized = self.unauthorized.len() > self.len() / UNAUTHORIZED_DIVISOR;
         let victim = match at_limit {
@@ -134,7 +152,7 @@ impl Connections {
         victim.map(|state| state.id)
     }
 
-    /// Searches the unauthorized connections from the oldest, up to half the number of all connections.
+    /// Returns the oldest idle unauthorized connection. The search ends after half as many connections as the port has.
     fn first_idle_in_older_half(&self) -> Option<&Arc<ConnectionState>> {
         self.unauthorized.values().take(self.len().div_ceil(2)).find(|state| state.is_idle())
     }
@@ -149,15 +167,21 @@ impl Connections {
     }
 
     /// Returns the id of the oldest unauthorized connection with several streams, other than `requester_id`.
-    fn stream_victim(&self, requester_id: u64) -> Option<u64> {
+    fn stream_victim(&self, requester_id: ConnectionId) -> Option<ConnectionId> {
         let mut others = self.unauthorized.values().filter(|state| state.id != requester_id);
         others.find(|state| state.streams.load(Ordering::Relaxed) > 1).map(|state| state.id)
     }
 
+    /// Removes a connection and tells it to close.
+    fn evict(&mut self, id: ConnectionId) -> Option<Arc<ConnectionState>> {
+        let victim = self.remove(id)?;
+        victim.eviction.cancel();
+        Some(victim)
+    }
+
     /// Evicts a connection with several streams. Its extra streams are released now, although they end a little later.
-    fn evict_with_streams(&mut self, id: u64) {
-        if let Some(victim) = self.remove(id) {
-            victim.eviction.cancel();
+    fn evict_with_streams(&mut self, id: ConnectionId) {
+        if let Some(victim) = self.evict(id) {
             let extra_streams = victim.streams.swap(0, Ordering::Relaxed) - 1;
             self.extra_streams -= extra_streams;
         }
@@ -168,12 +192,11 @@ impl ConnectionLimiter {
     /// Accepts up to `limit` connections and closes further ones at once.
     pub fn new(limit: usize) -> Self {
         let limit = limit.min(Semaphore::MAX_PERMITS);
-        let free = Arc::new(Semaphore::new(limit));
         Self {
-            free,
+            permits: Arc::new(Semaphore::new(limit)),
             limit,
             at_limit: AtLimit::Reject,
-            memory: None,
+            memory_guard: None,
             closed_at_limit: Arc::default(),
             connections: Arc::default(),
         }
@@ -203,12 +226,12 @@ impl ConnectionLimiter {
     /// Closes connections that keep sending while `is_exhausted` reports a lack of memory.
     #[must_use]
     pub fn with_memory_guard(self, is_exhausted: fn() -> bool) -> Self {
-        Self { memory: Some(Arc::new(MemoryGuard::new(is_exhausted))), ..self }
+        Self { memory_guard: Some(Arc::new(MemoryGuard::new(is_exhausted))), ..self }
     }
 
     /// Number of open connections.
     pub fn open_count(&self) -> u64 {
-        (self.limit - self.free.available_permits()) as u64
+        (self.limit - self.permits.available_permits()) as u64
     }
 
     /// Number of connections that were closed because of the limit.
@@ -219,32 +242,21 @@ impl ConnectionLimiter {
     /// Admits a new connection, or returns `None` if it must be closed. Waits until an evicted connection has closed.
     /// Must be called by one task at a time.
     pub async fn admit(&self, remote_addr: SocketAddr) -> Option<ConnectionPermit> {
-        let free = match self.free.clone().try_acquire_owned() {
-            Ok(free) => free,
+        let permit = match self.permits.clone().try_acquire_owned() {
+            Ok(permit) => permit,
             Err(_) => {
                 if !self.make_room() {
                     return None;
                 }
-                self.free.clone().acquire_owned().await.ok()?
+                self.permits.clone().acquire_owned().await.ok()?
             }
         };
         let mut connections = self.connections.lock();
         connections.last_id += 1;
-        let state = Arc::new(ConnectionState {
-            id: connections.last_id,
-            eviction: CancellationToken::new(),
-            closed: CancellationToken::new(),
-            requests: AtomicUsize::new(0),
-            streams: AtomicUsize::new(0),
-            caller: OnceLock::new(),
-            remote_addr,
-            certificate_name: OnceLock::new(),
-            idle_since: Mutex::new(Instant::now()),
-            refusals: Mutex::new(Refusals { since: Instant::now(), count: 0 }),
-        });
+        let state = Arc::new(ConnectionState::new(connections.last_id, remote_addr));
         connections.unauthorized.insert(state.id, Arc::clone(&state));
         let slot = ConnectionSlot { state, limit: self.limit, connections: Arc::clone(&self.connections) };
-        Some(ConnectionPermit { slot, memory: self.memory.clone(), bytes_in_shortage: 0, _free: free })
+        Some(ConnectionPermit { slot, memory_guard: self.memory_guard.clone(), bytes_in_shortage: 0, _permit: permit })
     }
 
     /// Ensures that a permit becomes free, by evicting a connection if needed. Returns false if the new connection must
@@ -258,9 +270,7 @@ impl ConnectionLimiter {
         // Either the victim or the new connection closes.
         self.closed_at_limit.fetch_add(1, Ordering::Relaxed);
         let Some(id) = connections.victim(self.at_limit) else { return false };
-        let Some(victim) = connections.remove(id) else { return false };
-        victim.eviction.cancel();
-        true
+        connections.evict(id).is_some()
     }
 }
 
@@ -393,10 +403,10 @@ impl Drop for RequestGuard {
 #[derive(Debug)]
 pub struct ConnectionPermit {
     slot: ConnectionSlot,
-    memory: Option<Arc<MemoryGuard>>,
+    memory_guard: Option<Arc<MemoryGuard>>,
     /// Bytes read since the process ran short of memory.
     bytes_in_shortage: usize,
-    _free: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl ConnectionPermit {
@@ -407,8 +417,8 @@ impl ConnectionPermit {
 
     /// Records a read, and fails if the connection must close for lack of memory.
     pub(crate) fn record_read(&mut self, bytes: usize) -> io::Result<()> {
-        match &self.memory {
-            Some(memory) if bytes > 0 => memory.record_read(bytes, &mut self.bytes_in_shortage),
+        match &self.memory_guard {
+            Some(guard) if bytes > 0 => guard.record_read(bytes, &mut self.bytes_in_shortage),
             _ => Ok(()),
         }
     }

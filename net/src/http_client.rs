@@ -118,7 +118,7 @@ impl<'a> HttpRequest<'a> {
     /// There is no response within `timeout`.
     pub async fn status(self, timeout: Duration) -> Result<StatusCode, HttpError> {
         let head = tokio::time::timeout(timeout, self.response_head()).await;
-        let response = head.unwrap_or(Err(HttpError::Timeout(timeout)))?;
+        let response = head.map_err(|_| HttpError::Timeout(timeout))??;
         Ok(response.status())
     }
 
@@ -127,7 +127,7 @@ impl<'a> HttpRequest<'a> {
     /// # Errors
     /// There is no complete response within `timeout`. An error status is returned as a response.
     pub async fn send(self, timeout: Duration) -> Result<HttpResponse, HttpError> {
-        tokio::time::timeout(timeout, self.whole_response()).await.unwrap_or(Err(HttpError::Timeout(timeout)))
+        tokio::time::timeout(timeout, self.whole_response()).await.map_err(|_| HttpError::Timeout(timeout))?
     }
 
     /// Sends the request, and waits for the headers of the response.
@@ -137,7 +137,8 @@ impl<'a> HttpRequest<'a> {
         if self.json.is_some() {
             request = request.method(Method::POST).header(CONTENT_TYPE, "application/json");
         }
-        if self.server.is_unverified() {
+        if self.server.is_for_engines_only() {
+            // The address could be a port of prefixd, which refuses requests with this header.
             request = request.header(FOR_ENGINES_ONLY, "true");
         }
         for (name, value) in self.headers {
@@ -215,11 +216,14 @@ mod tests {
             .route("/hang", get(std::future::pending::<()>));
         tokio::spawn(axum::serve(listener, routes).into_future());
         let client = HttpClient::default();
-        assert_eq!(client.get(&server, "/moved").send(TIMEOUT).await.unwrap().status, StatusCode::TEMPORARY_REDIRECT);
-        assert!(matches!(client.get(&server, "/large").send(TIMEOUT).await, Err(HttpError::Invalid(_))));
+        let moved = client.get(&server, "/moved").send(TIMEOUT).await.unwrap();
+        assert_eq!(moved.status, StatusCode::TEMPORARY_REDIRECT);
+        let large = client.get(&server, "/large").send(TIMEOUT).await;
+        assert!(matches!(large, Err(HttpError::Invalid(_))));
         let hanging = client.get(&server, "/hang").send(Duration::from_millis(10)).await;
-        assert!(matches!(hanging, Err(HttpError::Timeout(_))));
+        assert!(matches!(hanging, Err(HttpError::Timeout(_))), "{hanging:?}");
         let closed = prefixd_test_support::ports::reserve_addr().to_string().parse().unwrap();
-        assert!(matches!(client.get(&closed, "").send(TIMEOUT).await, Err(HttpError::Refused)));
+        let refused = client.get(&closed, "").send(TIMEOUT).await;
+        assert!(matches!(refused, Err(HttpError::Refused)), "{refused:?}");
     }
 }

@@ -62,8 +62,8 @@ pub struct HttpLimits {
 #[derive(Copy, Clone, Debug)]
 pub struct Timeouts {
     /// For the headers of the first request.
-    pub read: Duration,
-    /// For the headers of each later request.
+    pub first_request: Duration,
+    /// For the headers of each later request, and for an HTTP/2 connection without streams.
     pub idle: Duration,
     /// For a client that doesn't read its response.
     pub write: Duration,
@@ -114,7 +114,7 @@ pub async fn serve(
     port_closing: CancellationToken,
 ) -> io::Result<()> {
     let incoming = tls::incoming(listener, tls, limits.connections)?;
-    let timeouts = Timeouts { read: limits.timeout, idle: limits.timeout, write: limits.timeout };
+    let timeouts = Timeouts { first_request: limits.timeout, idle: limits.timeout, write: limits.timeout };
     serve_incoming(incoming, routes, timeouts, port_closing).await;
     Ok(())
 }
@@ -179,7 +179,7 @@ async fn serve_connection<H: Handler>(
     tokio::select! {
         () = served => {}
         () = close_after_handover(&slot, &handed_over, &closing) => {}
-        () = first_request_timeout(&has_request, timeouts.read, &closing) => {
+        () = first_request_timeout(&has_request, timeouts.first_request, &closing) => {
             tracing::debug!("HTTP connection closed without a request");
         }
         () = slot.evicted() => tracing::debug!("HTTP connection closed in favor of a new one"),
@@ -280,14 +280,20 @@ fn answer_with_handover<H: Handler>(
 
 /// Passes a request to the handler, unless it is meant for an engine or exceeds the limits of HTTP/2.
 fn answer(request: Request, handler: &impl Handler, slot: &ConnectionSlot) -> BoxFuture<'static, Response> {
-    let handle = |request: Request| {
-        if request.headers().contains_key(FOR_ENGINES_ONLY) {
-            let refusal = (StatusCode::LOOP_DETECTED, "this is a port of prefixd, not an engine\n");
-            return future::ready(refusal.into_response()).boxed();
-        }
-        handler.handle(request, slot)
-    };
+    let handle = |request: Request| handle_unless_for_engine(request, handler, slot);
     if request.version() == Version::HTTP_2 { http2::answer(request, slot, handle) } else { handle(request) }
+}
+
+fn handle_unless_for_engine(
+    request: Request,
+    handler: &impl Handler,
+    slot: &ConnectionSlot,
+) -> BoxFuture<'static, Response> {
+    if request.headers().contains_key(FOR_ENGINES_ONLY) {
+        let refusal = (StatusCode::LOOP_DETECTED, "this is a port of prefixd, not an engine\n");
+        return future::ready(refusal.into_response()).boxed();
+    }
+    handler.handle(request, slot)
 }
 
 #[cfg(test)]

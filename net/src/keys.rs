@@ -5,6 +5,7 @@
 
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU16;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -71,10 +72,9 @@ pub struct Key {
     pub salt: Option<Arc<str>>,
     /// True if the key may use the operator's engines while its tenant has none of its own.
     pub shares_engines: bool,
-    /// The key's share of a saturated pool, relative to other keys. The file can't set 0, so the default of 0 means
-    /// unset, and is treated as 1.
-    pub weight: u16,
-    /// The priority of its requests, which a header can only lower. With `None`, the header alone decides.
+    /// The key's share of a saturated pool, relative to other keys. `None` counts as 1.
+    pub weight: Option<NonZeroU16>,
+    /// The priority of the key's requests, which a header can only lower. With `None`, the header alone decides.
     pub priority: Option<u8>,
     /// True if the token file also grants [`Right::Infer`] to other clients.
     pub has_rivals: bool,

@@ -30,10 +30,19 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Encoded messages in one direction.
 pub type Frames = BoxStream<'static, Bytes>;
 
+/// The members of a cluster, as one node sees them.
+#[derive(Debug)]
+pub struct Members {
+    /// Id of this node.
+    pub own_id: u64,
+    /// Names of its peers by id.
+    pub peers: BTreeMap<u64, String>,
+}
+
 /// Connections to the other nodes.
 pub trait Transport: Send + Sync + 'static {
-    /// The id of this node, and the names of its peers by id; `None` while that isn't known.
-    fn members(&self) -> Option<(u64, BTreeMap<u64, String>)>;
+    /// Returns the current members, or `None` while they aren't known.
+    fn members(&self) -> Option<Members>;
 
     /// Calls [`Links::serve`] on a peer. The stream ends when the connection fails.
     ///
@@ -93,7 +102,7 @@ impl Links {
         let deadline = Instant::now() + SYNC_TIMEOUT;
         let mut is_synced = false;
         loop {
-            if let Some((own_id, peers)) = transport.members() {
+            if let Some(Members { own_id, peers }) = transport.members() {
                 running.retain(|id, _| peers.contains_key(id));
                 for (id, name) in peers {
                     if running.contains_key(&id) {
@@ -137,7 +146,7 @@ struct Link<T> {
     transport: Arc<T>,
     state: Arc<dyn SharedState>,
     links: Arc<Links>,
-    /// Cancelled when the peer's state has arrived, or the first attempt has failed.
+    /// A flag that is set, by cancelling it, once the peer's snapshot has arrived or the first attempt has failed.
     synced_or_failed: CancellationToken,
 }
 

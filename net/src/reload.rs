@@ -81,7 +81,7 @@ impl<T: Send + Sync> Reloadable<T> {
 /// How often the files of a value have changed.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ReloadCounts {
-    /// The flag of the first file, which names the value in metrics. Empty if the value has no files.
+    /// The flag of the first file, which names the value in metrics.
     pub flag: &'static str,
     /// Changes that replaced the value.
     pub succeeded: u64,
@@ -102,8 +102,8 @@ pub trait Reload: Send + Sync {
     fn prepare(self: Arc<Self>, files: Vec<FlagFile>) -> Result<Commit, LoadError>;
     /// Returns the reason why the latest content of the files isn't in use.
     fn error(&self) -> Option<LoadError>;
-    /// Returns the numbers of reloads since the start.
-    fn counts(&self) -> ReloadCounts;
+    /// Returns the numbers of reloads since the start, or `None` if the value has no files.
+    fn counts(&self) -> Option<ReloadCounts>;
 }
 
 impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
@@ -151,13 +151,13 @@ impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
         self.error.lock().clone()
     }
 
-    fn counts(&self) -> ReloadCounts {
-        let flag = self.files().first().map_or("", |file| file.flag);
-        ReloadCounts {
+    fn counts(&self) -> Option<ReloadCounts> {
+        let flag = self.files().first()?.flag;
+        Some(ReloadCounts {
             flag,
             succeeded: self.succeeded_reloads.load(Ordering::Relaxed),
             failed: self.failed_reloads.load(Ordering::Relaxed),
-        }
+        })
     }
 }
 
@@ -212,7 +212,7 @@ mod tests {
         assert!(missing.starts_with(&format!("--n-file {}: ", path.display())), "{missing}");
         std::fs::write(&path, "7").unwrap();
         let value = Reloadable::open(vec![file], parse_number).unwrap();
-        let counts = |succeeded, failed| ReloadCounts { flag: "n-file", succeeded, failed };
+        let counts = |succeeded, failed| Some(ReloadCounts { flag: "n-file", succeeded, failed });
         for (case, content, expected_value, expected_counts) in [
             ("unchanged", "7", 7, counts(0, 0)),
             ("invalid", "x", 7, counts(0, 1)),

@@ -46,7 +46,7 @@ pub type CustomHandshake = Box<dyn FnOnce(TcpStream) -> BoxFuture<'static, io::R
 #[derive(Clone)]
 pub struct PortTls {
     /// Current server configuration.
-    pub server: ServerTls,
+    pub accept_config: ServerTls,
     /// Outcomes of the handshakes.
     pub handshakes: Arc<Handshakes>,
 }

@@ -12,8 +12,8 @@ pub struct BaseUrl {
     url: Url,
     /// The address that clients connect to, instead of resolving the host.
     address: Option<SocketAddr>,
-    /// See [`BaseUrl::unverified`].
-    is_unverified: bool,
+    /// See [`BaseUrl::for_engines_only`].
+    is_for_engines_only: bool,
 }
 
 /// Why a text is not a valid [`BaseUrl`].
@@ -41,7 +41,7 @@ impl FromStr for BaseUrl {
         if has_other_parts || !matches!(url.scheme(), "http" | "https") {
             return Err(UrlError::Unsupported { text: text.to_owned() });
         }
-        Ok(Self { url, address: None, is_unverified: false })
+        Ok(Self { url, address: None, is_for_engines_only: false })
     }
 }
 
@@ -74,7 +74,7 @@ impl From<SocketAddr> for BaseUrl {
         // A URL can't have the scope of an IPv6 address.
         let address = SocketAddr::new(address.ip(), address.port());
         let url = Url::parse(&format!("http://{address}")).expect("an address is a valid host and port");
-        Self { url, address: None, is_unverified: false }
+        Self { url, address: None, is_for_engines_only: false }
     }
 }
 
@@ -98,15 +98,15 @@ impl BaseUrl {
     }
 
     /// The same URL, for an engine that the operator hasn't listed. Requests to it have the header
-    /// `x-prefixd-for-engines-only`, which every HTTP port of prefixd refuses. TLS verification is unaffected.
+    /// `x-prefixd-for-engines-only`, which every HTTP port of prefixd refuses.
     #[must_use]
-    pub fn unverified(self) -> Self {
-        Self { is_unverified: true, ..self }
+    pub fn for_engines_only(self) -> Self {
+        Self { is_for_engines_only: true, ..self }
     }
 
-    /// See [`BaseUrl::unverified`].
-    pub(crate) fn is_unverified(&self) -> bool {
-        self.is_unverified
+    /// See [`BaseUrl::for_engines_only`].
+    pub(crate) fn is_for_engines_only(&self) -> bool {
+        self.is_for_engines_only
     }
 
     /// The address of [`BaseUrl::at`]; `None` if the host is an IP address, or clients resolve it.

@@ -115,12 +115,13 @@ pub fn heartbeat(message: &wire::HeartbeatRequest, at_us: u64) -> (ReplicaId, He
         model: message.model_id.clone(),
         replica: message.replica_id.clone(),
     };
-    let current_us = at_us.saturating_sub(message.report_delay_ms.saturating_mul(1_000));
+    // The index lags behind the engine's cache for as long as a report has been unanswered.
+    let indexed_until_us = at_us.saturating_sub(message.report_delay_ms.saturating_mul(1_000));
     let stats = message.stats.as_ref().map(ingest::convert_stats);
     let heartbeat = Heartbeat {
         epoch: message.epoch,
         at_us,
-        current_us,
+        current_us: indexed_until_us,
         is_cache_incomplete: message.cache_incomplete,
         stored_blocks: message.stored_blocks,
         unplaced_blocks: message.unplaced_blocks.min(message.stored_blocks),
@@ -220,7 +221,7 @@ fn check_id(field: &'static str, id: &str) -> Result<(), InvalidMessage> {
 pub fn registered_replica(summary: EngineSummary) -> RegisteredReplica {
     let EngineSummary { engine, state, conflict } = summary;
     let Registration { id, info, .. } = engine.registration;
-    let status = match state.status {
+    let wire_state = match state.status {
         EngineStatus::Active => State::Active,
         EngineStatus::Silent => State::Silent,
         EngineStatus::Leaving => State::Leaving,
@@ -239,7 +240,7 @@ pub fn registered_replica(summary: EngineSummary) -> RegisteredReplica {
         adapters: info.adapters,
         registered_us: saturating_i64(engine.registered_us),
         last_report_us: saturating_i64(state.last_report_us),
-        state: status as i32,
+        state: wire_state as i32,
         conflict: conflict.unwrap_or_default(),
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::admin as wire;
 use crate::inferencecache::ReplicaScore;
-use crate::json::{hex, number};
+use crate::json::{hex, shortest_f64};
 use crate::lookups::score_to_wire;
 use prefixd_index::{Explanation, Gate, InputKind, ReplicaDepth, ReplicaMatch, RunEnd, ScoreRef};
 use serde_json::{Value, json};
@@ -93,7 +93,7 @@ pub fn to_json(response: &wire::ExplainRouteResponse) -> Value {
         "tokens": response.tokens,
         "minimum_prefix_tokens": response.minimum_prefix_tokens,
         "minimum_matched_tokens": response.minimum_matched_tokens,
-        "routing_floor_score": number(response.routing_floor_score),
+        "routing_floor_score": shortest_f64(response.routing_floor_score),
         "ttl_us": response.ttl_us,
         "serving_replicas": response.serving_replicas,
         "replicas": response.replicas.iter().map(replica_to_json).collect::<Vec<_>>(),
@@ -116,11 +116,11 @@ fn replica_to_json(replica: &wire::ExplainedReplica) -> Value {
         "expired_us": replica.expired_us,
         "next_hash": hex(&replica.next_hash),
         "tier": replica.tier,
-        "freshness": number(replica.freshness),
-        "pressure_factor": number(replica.pressure_factor),
-        "slo_factor": number(replica.slo_factor),
-        "distinguishing_power": number(replica.distinguishing_power),
-        "score": number(replica.score),
+        "freshness": shortest_f64(replica.freshness),
+        "pressure_factor": shortest_f64(replica.pressure_factor),
+        "slo_factor": shortest_f64(replica.slo_factor),
+        "distinguishing_power": shortest_f64(replica.distinguishing_power),
+        "score": shortest_f64(replica.score),
         "gate": replica.gate,
     })
 }
@@ -128,7 +128,7 @@ fn replica_to_json(replica: &wire::ExplainedReplica) -> Value {
 fn score_to_json(score: &ReplicaScore) -> Value {
     json!({
         "replica_id": score.replica_id,
-        "score": number(score.score),
+        "score": shortest_f64(score.score),
         "matched_tokens": score.matched_tokens,
     })
 }

@@ -147,7 +147,7 @@ impl Report {
     }
 
     /// Returns the tenant, model and replica ids, which have not been validated.
-    pub fn names(&self) -> (&str, &str, &str) {
+    pub fn ids(&self) -> (&str, &str, &str) {
         (&self.fields.tenant_id, &self.fields.model_id, &self.fields.replica_id)
     }
 
@@ -159,7 +159,8 @@ impl Report {
     /// Converts the next part of the message. Returns `None` if the part has nothing to apply; only [`Self::is_done`]
     /// indicates the end. The stats are in the last part, since they apply after the entries.
     ///
-    /// A part ends with the entry at which the estimated size of its entries reaches `max_bytes`.
+    /// A part ends with the entry at which the estimated size of its entries reaches `max_bytes`, or earlier if
+    /// much of the encoded message has been read.
     ///
     /// # Errors
     /// An entry can't be decoded.
@@ -202,9 +203,15 @@ impl Report {
         while let Some(encoded) = self.next_entry()? {
             let group_count_before = groups.len();
             let last_group_bytes_before = groups.last().map_or(0, EntryGroup::estimated_bytes);
-            match scheme_check {
-                Ok(()) => add_encoded_entry(&mut groups, encoded, &self.default_adapter, drops)?,
-                Err(reason) => drops.increment(reason),
+            let added = match scheme_check {
+                Ok(()) => match decode_entry(encoded)? {
+                    Some(entry) => add_entry(&mut groups, &entry, &self.default_adapter, drops),
+                    None => Err(DropReason::ChainTooLong),
+                },
+                Err(reason) => Err(reason),
+            };
+            if let Err(reason) = added {
+                drops.increment(reason);
             }
             bytes += added_bytes(&groups, group_count_before, last_group_bytes_before);
             if bytes >= max_bytes || self.unread_entries.len() <= unread_after_part {
@@ -254,16 +261,20 @@ pub fn count_drops(report: &wire::CacheStateUpdate) -> Result<DropCounts, Decode
     Ok(drops)
 }
 
+/// True for an event that never changes the index, whether it is valid or not.
+fn is_ignored(message: &wire::CacheEvent) -> bool {
+    message.tenant_id == RESERVED_TENANT || matches!(message.r#type(), Type::Unspecified | Type::PrefixAdded)
+}
+
 /// Returns why an event is dropped, or `None` if it is valid or would be ignored anyway.
 pub fn event_drop_reason(message: &wire::CacheEvent) -> Option<DropReason> {
-    let kind = message.r#type();
-    if message.tenant_id == RESERVED_TENANT || matches!(kind, Type::Unspecified | Type::PrefixAdded) {
+    if is_ignored(message) {
         return None;
     }
     if let Err(reason) = check_ids(&message.tenant_id, &message.model_id, &message.replica_id) {
         return Some(reason);
     }
-    if kind != Type::PrefixEvicted {
+    if message.r#type() != Type::PrefixEvicted {
         return None;
     }
     check_hash(&message.prefix_hash).and(check_id_length(&message.adapter_id)).err()
@@ -275,7 +286,7 @@ pub fn event(message: wire::CacheEvent, drops: &mut DropCounts) -> Option<Event>
         drops.increment(reason);
         return None;
     }
-    if message.tenant_id == RESERVED_TENANT {
+    if is_ignored(&message) {
         return None;
     }
     let kind = match message.r#type() {
@@ -289,38 +300,28 @@ pub fn event(message: wire::CacheEvent, drops: &mut DropCounts) -> Option<Event>
     Some(Event { kind, replica: message.replica_id, tenant: message.tenant_id, model: message.model_id })
 }
 
-/// Decodes an entry and adds it to `groups`, or drops it and counts why. Decoding stops as soon as the entry has too
-/// many blocks, because a decoded hash can take 16 times its encoded size.
-fn add_encoded_entry(
-    groups: &mut Vec<EntryGroup>,
-    mut encoded: Bytes,
-    default_adapter: &Arc<str>,
-    drops: &mut DropCounts,
-) -> Result<(), DecodeError> {
+/// Decodes an entry. Returns `None` as soon as its chain is too long, because a decoded hash can take 16 times its
+/// encoded size.
+fn decode_entry(mut encoded: Bytes) -> Result<Option<wire::PrefixEntry>, DecodeError> {
     let mut entry = wire::PrefixEntry::default();
     while encoded.has_remaining() {
         let (tag, wire_type) = decode_key(&mut encoded)?;
         let is_packed_counts = tag == TOKEN_COUNTS_FIELD && wire_type == WireType::LengthDelimited;
         // Peek at the length, because `merge_field` decodes a packed field all at once.
         if is_packed_counts && decode_varint(&mut encoded.clone())? > MAX_PACKED_COUNTS_BYTES {
-            drops.increment(DropReason::ChainTooLong);
-            return Ok(());
+            return Ok(None);
         }
         entry.merge_field(tag, wire_type, &mut encoded, DecodeContext::default())?;
         if entry.block_hashes.len() > MAX_CHAIN_BLOCKS {
-            drops.increment(DropReason::ChainTooLong);
-            return Ok(());
+            return Ok(None);
         }
     }
-    if let Err(reason) = add_decoded_entry(groups, &entry, default_adapter, drops) {
-        drops.increment(reason);
-    }
-    Ok(())
+    Ok(Some(entry))
 }
 
 /// Adds an entry to `groups`, or returns why it is dropped. If the entry has a valid chain and an invalid prefix_hash,
 /// only that hash is dropped and counted.
-fn add_decoded_entry(
+fn add_entry(
     groups: &mut Vec<EntryGroup>,
     message: &wire::PrefixEntry,
     default_adapter: &Arc<str>,

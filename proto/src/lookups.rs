@@ -5,7 +5,7 @@ use bytes::Bytes;
 use prefixd_index::{AnswerRef, CacheState, LookupRequest, Prompt, Reason, ScoreRef};
 
 /// Converts a lookup request. Its prompt is [`Prompt::Untokenized`] if it has more than `max_tokens` token ids, or only
-/// a text. The index ignores the prompt of a request that has hashes.
+/// a text; usable token ids are passed in a field of their own. The index ignores the prompt if there are hashes.
 pub fn request(message: &wire::LookupRouteRequest, max_tokens: usize) -> LookupRequest<'_, Bytes> {
     let has_too_many_tokens = message.token_ids.len() > max_tokens;
     let has_only_text = message.token_ids.is_empty() && !message.prompt_text.is_empty();
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn prompt_text_and_too_many_tokens_count_as_untokenized() {
-        for (tokens, text, kept, prompt) in [
+        for (tokens, text, kept_tokens, prompt) in [
             (0, "", 0, Prompt::Absent),
             (0, "hi", 0, Prompt::Untokenized),
             (3, "hi", 3, Prompt::Absent),
@@ -111,7 +111,7 @@ mod tests {
             let message =
                 wire::LookupRouteRequest { token_ids: vec![1; tokens], prompt_text: text.into(), ..Default::default() };
             let converted = request(&message, 4);
-            assert_eq!(converted.token_ids.len(), kept, "{tokens} {text}");
+            assert_eq!(converted.token_ids.len(), kept_tokens, "{tokens} {text}");
             assert_eq!(converted.prompt, prompt, "{tokens} {text}");
         }
     }

@@ -4,7 +4,7 @@
 //! default of the document's version. docs/index/set-policies.md describes the fields. A policy's *namespace* is
 //! the tenant to which it applies.
 
-use crate::json::number;
+use crate::json::shortest_f64;
 use crate::strict_object::StrictObject;
 use prefixd_index::policy::{EvictionPolicy, PolicySet, Strategy, TenantPolicy};
 use serde::{Deserialize, Serialize};
@@ -91,7 +91,6 @@ struct PolicyFields {
     minimum_matched_tokens: Option<i32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     routing_floor_score: Option<f64>,
-    /// 0 or less counts as unset.
     #[serde(skip_serializing_if = "Option::is_none")]
     lookup_timeout_ms: Option<i32>,
     /// Any text other than `lfu` selects LRU.
@@ -162,9 +161,9 @@ impl PolicyDocument {
 
 /// Converts a policy set to an equivalent JSON document.
 pub fn encode(set: &PolicySet) -> String {
-    // Only the oldest version can express that `minimumMatchedTokens` is unset.
+    // Only older versions can express that `minimumMatchedTokens` is unset.
     let has_unset_minimum = set.policies.values().any(|policy| policy.minimum_matched_tokens.is_none());
-    let version = if has_unset_minimum { *VERSIONS.start() } else { *VERSIONS.end() };
+    let version = if has_unset_minimum { FIRST_VERSION_WITH_ZERO_MINIMUM - 1 } else { *VERSIONS.end() };
     let policies = set.policies.iter().map(|(tenant, policy)| StrictObject(policy_to_fields(tenant, policy))).collect();
     let quotas = set.quotas.iter().map(|(tenant, &quota)| {
         let max_index_entries = Some(i64::try_from(quota).unwrap_or(i64::MAX));
@@ -185,7 +184,7 @@ fn policy_to_fields(tenant: &str, policy: &TenantPolicy) -> PolicyFields {
         eviction_ttl_ns: policy.ttl_us.map(to_ns),
         minimum_prefix_tokens: policy.minimum_prefix_tokens,
         minimum_matched_tokens: policy.minimum_matched_tokens,
-        routing_floor_score: policy.routing_floor_score.map(number),
+        routing_floor_score: policy.routing_floor_score.map(shortest_f64),
         lookup_timeout_ms: policy.lookup_timeout_ms.map(|ms| i32::try_from(ms).unwrap_or(i32::MAX)),
         eviction: Some(eviction.to_owned()),
         affinity_routing: policy.affinity_routing,
@@ -196,7 +195,8 @@ fn policy_to_fields(tenant: &str, policy: &TenantPolicy) -> PolicyFields {
 fn policy_from_fields(namespace: &str, fields: PolicyFields, version: u64) -> Result<TenantPolicy, PolicyError> {
     let minimum_matched_tokens = match fields.minimum_matched_tokens {
         None | Some(0) if version < FIRST_VERSION_WITH_ZERO_MINIMUM => None,
-        sent => Some(sent.unwrap_or(0)),
+        None => Some(0),
+        Some(tokens) => Some(tokens),
     };
     let routing_floor_score = fields.routing_floor_score.map(|score| score as f32);
     if routing_floor_score.is_some_and(|score| !score.is_finite()) {
@@ -211,11 +211,16 @@ fn policy_from_fields(namespace: &str, fields: PolicyFields, version: u64) -> Re
         minimum_prefix_tokens: fields.minimum_prefix_tokens,
         minimum_matched_tokens,
         routing_floor_score,
-        lookup_timeout_ms: fields.lookup_timeout_ms.and_then(|ms| u32::try_from(ms).ok()).filter(|ms| *ms > 0),
+        lookup_timeout_ms: fields.lookup_timeout_ms.and_then(timeout_ms),
         eviction: if fields.eviction.as_deref() == Some("lfu") { EvictionPolicy::Lfu } else { EvictionPolicy::Lru },
         affinity_routing: fields.affinity_routing,
         strategy,
     })
+}
+
+/// Converts a lookup timeout. 0 or less counts as unset.
+fn timeout_ms(ms: i32) -> Option<u32> {
+    u32::try_from(ms).ok().filter(|ms| *ms > 0)
 }
 
 /// Converts a time to live. 0 or less means the default, and less than a microsecond is rounded up.

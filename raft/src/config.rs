@@ -53,9 +53,9 @@ pub struct Timing {
     pub audit_interval: Duration,
     /// Staleness above which this node is not ready, if it knows of a fresher peer.
     pub max_staleness: Duration,
-    /// Time after which the leader hides a registered engine that doesn't report. As in the flag, 0 selects
-    /// the default TTL of index entries.
-    pub replica_timeout: Duration,
+    /// Time after which the leader hides a registered engine that doesn't report. `None`: the default TTL of index
+    /// entries.
+    pub replica_timeout: Option<Duration>,
 }
 
 impl Default for Timing {
@@ -68,7 +68,7 @@ impl Default for Timing {
             sweep_interval: Duration::from_secs(60),
             audit_interval: Duration::from_secs(60),
             max_staleness: Duration::from_secs(10),
-            replica_timeout: Duration::from_secs(30),
+            replica_timeout: Some(Duration::from_secs(30)),
         }
     }
 }

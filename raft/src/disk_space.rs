@@ -10,14 +10,13 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
 use tokio::sync::watch;
 
-/// Largest log record. The default reserve holds two: one being written when the shortage is noticed, one accepted just
-/// before.
+/// Maximum size of a log record.
 const MAX_LOG_RECORD_BYTES: u64 = 64 << 20;
 /// Value of the atomic `free_bytes` before the first measurement.
 const NOT_MEASURED: u64 = u64::MAX;
 
 /// The reserve when none is configured: space for two log records and one snapshot, which may be as large as the newest
-/// one or as the index.
+/// one or as the index. When the disk becomes low, one record may be in progress and another already accepted.
 pub(crate) fn default_reserve(snapshot_bytes: u64, index_bytes: u64) -> u64 {
     snapshot_bytes.max(index_bytes).saturating_add(2 * MAX_LOG_RECORD_BYTES)
 }

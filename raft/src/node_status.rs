@@ -185,7 +185,7 @@ impl Histogram {
 
 /// Metrics of writes and evictions, which are not part of the [`NodeStatus`].
 #[derive(Clone, Debug, Default)]
-pub struct NodeFigures {
+pub struct WriteMetrics {
     /// Duration of the log's fdatasync calls.
     pub fsync: Histogram,
     /// Time from the proposal of a log entry by this node as leader until it is applied.

@@ -19,7 +19,7 @@ openraft::declare_raft_types!(
         R = Reply,
         NodeId = u64,
         Node = MemberNode,
-        LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>,
+        LeaderId = LeaderId,
         AsyncRuntime = openraft::impls::TokioRuntime,
 );
 
@@ -128,7 +128,8 @@ pub(crate) fn stored_vote(vote: &RaftVote) -> Vote {
 }
 
 pub(crate) fn vote_to_wire(vote: &RaftVote) -> wire::Ballot {
-    wire::Ballot { term: vote.leader_id.term(), voted_for: Some(*vote.leader_id.node_id()), committed: vote.committed }
+    let Vote { term, voted_for, committed } = stored_vote(vote);
+    wire::Ballot { term, voted_for, committed }
 }
 
 pub(crate) fn vote_from_wire(vote: Option<wire::Ballot>) -> Option<RaftVote> {
@@ -142,7 +143,7 @@ pub(crate) fn log_id_to_wire(id: &LogId) -> wire::LogPos {
 }
 
 pub(crate) fn log_id_from_wire(pos: Option<wire::LogPos>) -> Option<LogId> {
-    pos.map(|pos| LogId::new_term_index(pos.term, pos.index))
+    pos.map(|pos| log_id(LogPos { term: pos.term, index: pos.index }))
 }
 
 /// All members, learners included, sorted by name.

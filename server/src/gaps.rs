@@ -34,6 +34,12 @@ struct Sample {
     gap: Option<ReplicaDepth>,
 }
 
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ModelKey {
+    tenant: String,
+    model: String,
+}
+
 /// Notable gaps that some node has found.
 struct Evaluation {
     gaps: ModelGaps,
@@ -52,8 +58,8 @@ pub(crate) struct Gaps {
     sampled_interval: AtomicU64,
     sender: mpsc::SyncSender<Sample>,
     window: Mutex<Window>,
-    /// The latest evaluation, by tenant and model.
-    notable: Mutex<BTreeMap<(String, String), Evaluation>>,
+    /// The latest evaluation of each model.
+    notable: Mutex<BTreeMap<ModelKey, Evaluation>>,
 }
 
 impl Default for Gaps {
@@ -95,7 +101,7 @@ impl Gaps {
 
     /// Adds a result of [`Gaps::evaluate`], from this node or a peer, to [`Gaps::notable`].
     pub(crate) fn add_notable(&self, gaps: ModelGaps, now: Instant) {
-        let key = (gaps.tenant_id.clone(), gaps.model_id.clone());
+        let key = ModelKey { tenant: gaps.tenant_id.clone(), model: gaps.model_id.clone() };
         self.notable.lock().insert(key, Evaluation { gaps, received_at: now });
     }
 

@@ -14,7 +14,7 @@ use crate::recent_lookups::RecentLookups;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use prefixd_net::BoxError;
-use prefixd_net::links::{Frames, Links, SharedState, Subscription, Transport, merge};
+use prefixd_net::links::{Frames, Links, Members, SharedState, Subscription, Transport, merge};
 use prefixd_net::outbox::Outbox;
 use prefixd_proto::engine::HeartbeatRequest;
 use prefixd_proto::engines;
@@ -22,7 +22,6 @@ use prefixd_proto::live::index_update::Kind;
 use prefixd_proto::live::{Heartbeat, IndexUpdate, Synced};
 use prefixd_raft::Node;
 use prost::{DecodeError, Message};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio_util::sync::CancellationToken;
@@ -43,8 +42,7 @@ pub(crate) struct IndexLiveState {
     node: Node,
     health: Arc<HealthSampler>,
     outbox: Outbox,
-    /// The recent lookups, to which a heartbeat can subscribe.
-    pub(crate) lookups: Arc<RecentLookups>,
+    pub(crate) recent_lookups: Arc<RecentLookups>,
     pub(crate) gaps: Arc<Gaps>,
 }
 
@@ -54,7 +52,7 @@ impl IndexLiveState {
             node,
             health,
             outbox: Outbox::new(OUTBOX_BYTES),
-            lookups: Arc::new(lookups),
+            recent_lookups: Arc::new(lookups),
             gaps: Arc::default(),
         })
     }
@@ -64,10 +62,10 @@ impl IndexLiveState {
         loop {
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
             let now = Instant::now();
-            self.lookups.expire(now);
-            for gaps in self.gaps.evaluate(now) {
-                self.outbox.publish(|| encode(Kind::Gaps(gaps.clone())));
-                self.gaps.add_notable(gaps, now);
+            self.recent_lookups.expire(now);
+            for notable in self.gaps.evaluate(now) {
+                self.outbox.publish(|| encode(Kind::Gaps(notable.clone())));
+                self.gaps.add_notable(notable, now);
             }
         }
     }
@@ -80,13 +78,14 @@ impl IndexLiveState {
             stats.client_version.clear();
         }
         let message = Heartbeat { heartbeat: Some(heartbeat), age_us: 0 };
-        if self.record_heartbeat(&message) {
+        if self.apply_heartbeat(&message) {
             self.outbox.publish(|| encode(Kind::Heartbeat(message)));
         }
     }
 
-    /// Stores a heartbeat beside the index. Returns false if the engine isn't registered with the heartbeat's epoch.
-    fn record_heartbeat(&self, message: &Heartbeat) -> bool {
+    /// Stores a heartbeat beside the index, and renews the engine's subscription to recent lookups if it asks for them.
+    /// Returns false if the engine isn't registered with the heartbeat's epoch.
+    fn apply_heartbeat(&self, message: &Heartbeat) -> bool {
         let Some(request) = &message.heartbeat else { return false };
         let now_us = self.node.now_us();
         let stale_us = self.node.stale_ms().saturating_mul(1_000);
@@ -97,18 +96,18 @@ impl IndexLiveState {
         if request.needs_lookups
             && let Some(summary) = view.engine(&id)
         {
-            self.lookups.subscribe(&summary.engine.registration, Instant::now());
+            self.recent_lookups.subscribe(&summary.engine.registration, Instant::now());
         }
         view.record_heartbeat(&id, heartbeat).is_ok()
     }
 
-    /// Records the heartbeat or the gaps in a frame of another process. Returns true if the frame completes the
-    /// snapshot of that process.
+    /// Records the heartbeat or the gaps in a frame of another process. Returns true if the frame is `Synced`, as
+    /// [`Subscription::receive`] requires.
     fn receive(&self, frame: Bytes) -> Result<bool, DecodeError> {
         let update = IndexUpdate::decode(frame)?;
         match update.kind {
             Some(Kind::Synced(_)) => return Ok(true),
-            Some(Kind::Heartbeat(message)) => _ = self.record_heartbeat(&message),
+            Some(Kind::Heartbeat(message)) => _ = self.apply_heartbeat(&message),
             Some(Kind::Gaps(gaps)) => self.gaps.add_notable(gaps, Instant::now()),
             None => {}
         }
@@ -144,7 +143,8 @@ fn encode(kind: Kind) -> Bytes {
 
 /// The step of a node's start in which it takes over the live state of its predecessor.
 ///
-/// The owner of this value waits for `caught_up`, reads `predecessor`, and cancels `restored`.
+/// The owner of this value waits for `caught_up`, reads `predecessor`, and signals `restored`. The tokens are one-time
+/// signals: cancelling a token announces its event, and aborts nothing.
 pub struct Restore {
     /// The node cancels this once its index and the cluster time are current. Live state refers to registered engines
     /// and contains relative times, so it must not be applied earlier.
@@ -169,7 +169,7 @@ impl Restore {
     pub(crate) async fn run_without_extension(self) {
         self.caught_up.cancelled().await;
         let mut frames = self.predecessor.unwrap_or_else(|| stream::empty().boxed());
-        // Reading a frame records it. Updates follow `Synced` until the predecessor exits.
+        // The stream itself records each frame. Updates follow `Synced` until the predecessor exits.
         while let Some(frame) = frames.next().await {
             if let Ok(IndexUpdate { kind: Some(Kind::Synced(_)) }) = IndexUpdate::decode(frame) {
                 self.restored.cancel();
@@ -189,9 +189,9 @@ pub(crate) struct LiveState {
 }
 
 impl LiveState {
-    /// Creates the state. The node port serves it through `links` until it is dropped. The node isn't ready before it
-    /// has the state of its peers.
-    pub(crate) fn new(
+    /// Creates the state and registers it with the node, which serves it through `links` until it is dropped. The node
+    /// isn't ready before it has the state of its peers.
+    pub(crate) fn register(
         index_live: Arc<IndexLiveState>,
         extension: Option<Arc<dyn SharedState>>,
         links: Arc<Links>,
@@ -199,7 +199,10 @@ impl LiveState {
         let synced = index_live.health.delay_readiness("loading the live state of its peers");
         let state = Arc::new(Self { index_live, extension, synced });
         let weak = Arc::downgrade(&state);
-        state.index_live.node.set_publisher(move |requests| Some(links.serve(&*weak.upgrade()?, requests)));
+        state.index_live.node.set_subscription_handler(move |requests| {
+            let state = weak.upgrade()?;
+            Some(links.serve(&*state, requests))
+        });
         state
     }
 
@@ -249,12 +252,10 @@ impl SharedState for LiveState {
 
     fn subscribe(&self, own_id: u64, member: u64) -> (Box<dyn Subscription>, Frames) {
         let index_live = Arc::clone(&self.index_live);
-        let Some(extension) = &self.extension else {
-            // Only extensions send requests.
-            return (Box::new(PeerSubscription { index_live, extension: None }), stream::pending().boxed());
-        };
-        let (subscription, requests) = extension.subscribe(own_id, member);
-        (Box::new(PeerSubscription { index_live, extension: Some(subscription) }), requests)
+        let (extension, requests) = self.extension.as_ref().map(|state| state.subscribe(own_id, member)).unzip();
+        // Only extensions send requests.
+        let requests = requests.unwrap_or_else(|| stream::pending().boxed());
+        (Box::new(PeerSubscription { index_live, extension }), requests)
     }
 
     fn mark_synced(&self) {
@@ -297,8 +298,8 @@ async fn sync_clock(node: &Node) {
 struct NodePort(Node);
 
 impl Transport for NodePort {
-    fn members(&self) -> Option<(u64, BTreeMap<u64, String>)> {
-        self.0.other_members()
+    fn members(&self) -> Option<Members> {
+        self.0.other_members().map(|others| Members { own_id: others.own_id, peers: others.names })
     }
 
     async fn subscribe(&self, member: u64, requests: Frames) -> Result<Frames, BoxError> {

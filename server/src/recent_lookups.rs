@@ -137,11 +137,10 @@ impl Tenant {
         self.inbox.queued_bytes.fetch_sub(taken_bytes, Ordering::Relaxed);
         self.bytes += taken_bytes;
         while let Some(oldest) = self.lookups.front() {
-            let has_expired = oldest.at + RETENTION < now;
-            if !has_expired && self.bytes <= max_bytes {
-                break;
-            }
-            if !has_expired {
+            if !has_expired(oldest.at, now) {
+                if self.bytes <= max_bytes {
+                    break;
+                }
                 dropped.fetch_add(1, Ordering::Relaxed);
             }
             self.bytes -= oldest.bytes();
@@ -220,7 +219,7 @@ impl RecentLookups {
         let max_bytes = max_bytes_per_tenant(tenants.len());
         for tenant in tenants.values_mut() {
             tenant.drain_and_evict(max_bytes, now, &self.dropped);
-            tenant.subscribed_at.retain(|_, at| now <= *at + RETENTION);
+            tenant.subscribed_at.retain(|_, at| !has_expired(*at, now));
             tenant.publish_scopes();
         }
         tenants.retain(|_, tenant| !tenant.subscribed_at.is_empty());
@@ -231,6 +230,10 @@ impl RecentLookups {
         let inboxes = tenants.iter().map(|(name, tenant)| (name.clone(), Arc::clone(&tenant.inbox)));
         self.inboxes.store(Arc::new(inboxes.collect()));
     }
+}
+
+fn has_expired(at: Instant, now: Instant) -> bool {
+    at + RETENTION < now
 }
 
 /// Divides the memory among the tenants that have subscriptions.
@@ -295,8 +298,10 @@ mod tests {
         let long = LookupRequest { block_hashes: &[[0; 8]; 10_000], ..lookup("busy", "m") };
         let capacity = MAX_TENANT_BYTES / (size_of_val(long.block_hashes) + LOOKUP_OVERHEAD_BYTES);
         // Each round overflows the inbox. The second also evicts the lookups of the first.
-        for _ in 0..2 {
-            for _ in 0..60 {
+        let rounds = 2;
+        let lookups_per_round = 60;
+        for _ in 0..rounds {
+            for _ in 0..lookups_per_round {
                 recent.record(&long, now);
             }
             assert!(recent.inboxes.load()["busy"].queued_bytes.load(Ordering::Relaxed) <= MAX_TENANT_BYTES);
@@ -304,6 +309,6 @@ mod tests {
         }
         assert_eq!(recent.prompts(&engine("quiet"), now).len(), 1);
         let kept = recent.prompts(&engine("busy"), now).len() as u64;
-        assert_eq!(recent.dropped.load(Ordering::Relaxed), 2 * 60 - kept);
+        assert_eq!(recent.dropped.load(Ordering::Relaxed), rounds * lookups_per_round - kept);
     }
 }

@@ -9,7 +9,7 @@
 //! | `log.redb` | the *store*: a database with the log and the vote | [`crate::log`] |
 //! | `log.mark` | the *witness*: a note of the store's last commit, which reveals lost commits | [`crate::log`] |
 //! | `snapshots/` | snapshot generations | [`crate::snapshot`] |
-//! | `restoring` | mark of an unfinished restore | `restoring` |
+//! | `restoring` | marker of an unfinished restore | `restoring` |
 //! | `damaged-N/` | files that were moved aside | `damaged` |
 //!
 //! A directory in which a file is missing is refused. Otherwise a node that has lost its vote would start as a new one.
@@ -296,26 +296,26 @@ impl DataDir {
         Identity::read(&self.identity_path())?.ok_or_else(|| self.wrong_state(DirProblem::NotCreated))
     }
 
-    /// Increments the incarnation of the identity and opens the log. `options` returns the log's options for a store
-    /// uuid.
+    /// Loads the directory for a start of the node: counts the start in the stored identity, and opens the log.
+    /// `options_for` returns the log's options for a store uuid.
     ///
     /// # Errors
     /// The identity or the log is missing or damaged, or can't be read or written.
-    pub fn load(&self, options: impl FnOnce(u128) -> LogOptions) -> Result<(Identity, RedbLog), DataDirError> {
+    pub fn load(&self, options_for: impl FnOnce(u128) -> LogOptions) -> Result<(Identity, RedbLog), DataDirError> {
         let identity = self.read_identity()?;
         let identity = Identity { incarnation: identity.incarnation + 1, ..identity };
         identity.write(&self.identity_path())?;
-        let log = RedbLog::open(&self.path, options(identity.store_uuid))?;
+        let log = RedbLog::open(&self.path, options_for(identity.store_uuid))?;
         Ok((identity, log))
     }
 
-    /// Reads the identity and opens the log, like [`DataDir::load`], but without incrementing the incarnation.
+    /// Reads the identity and opens the log, like [`DataDir::load`], but doesn't count as a start of the node.
     ///
     /// # Errors
     /// The identity or the log is missing, damaged or can't be read.
-    pub fn inspect(&self, options: impl FnOnce(u128) -> LogOptions) -> Result<(Identity, RedbLog), DataDirError> {
+    pub fn inspect(&self, options_for: impl FnOnce(u128) -> LogOptions) -> Result<(Identity, RedbLog), DataDirError> {
         let identity = self.read_identity()?;
-        let log = RedbLog::open(&self.path, options(identity.store_uuid))?;
+        let log = RedbLog::open(&self.path, options_for(identity.store_uuid))?;
         Ok((identity, log))
     }
 

@@ -92,7 +92,7 @@ mod tests {
     use std::process::Command;
 
     /// Runs the command between the backticks.
-    fn run(message: &str) {
+    fn run_printed_command(message: &str) {
         let command = message.split('`').nth(1).unwrap();
         assert!(Command::new("sh").args(["-c", command]).status().unwrap().success(), "{command}");
     }
@@ -111,11 +111,11 @@ mod tests {
         for name in ["data", "it's a disk", "a\"b$c"] {
             let dir = root.path().join(name);
             std::fs::create_dir(&dir).unwrap();
-            run(&RejoinHelp(&dir).to_string());
+            run_printed_command(&RejoinHelp(&dir).to_string());
             assert!(!dir.exists(), "{name}");
             assert!(root.path().join(format!("{name}.refused")).exists(), "{name}");
             std::fs::create_dir(&dir).unwrap();
-            run(&RejoinHelp(&dir).to_string());
+            run_printed_command(&RejoinHelp(&dir).to_string());
             assert!(!dir.exists(), "{name}");
             assert!(root.path().join(format!("{name}.refused-2")).exists(), "{name}");
         }

@@ -53,33 +53,29 @@ pub(super) struct TemplateSupport {
 
 /// Converts the messages of a request to a form that the template supports.
 pub(super) fn prepare(messages: &Value, supports: TemplateSupport) -> Result<Vec<Message<'_>>, RenderError> {
-    let messages = messages.as_array().ok_or(RenderError::NotAList)?;
-    let messages = messages.iter().enumerate().map(|(index, message)| {
-        Message::new(message, supports).map_err(|source| RenderError::Message { index, source })
-    });
-    let mut messages = messages.collect::<Result<Vec<_>, _>>()?;
-    if !supports.developer_role && messages.iter().any(|message| message.role == "developer") {
-        for message in messages.iter_mut().filter(|message| message.role == "developer") {
-            message.role = "system";
-        }
-        messages = join_system_messages(messages);
+    let list = messages.as_array().ok_or(RenderError::NotAList)?;
+    let mut prepared = Vec::new();
+    for (index, message) in list.iter().enumerate() {
+        prepared.push(Message::new(message, supports).map_err(|source| RenderError::Message { index, source })?);
     }
-    Ok(messages)
+    Ok(if supports.developer_role { prepared } else { replace_developer_role(prepared) })
+}
+
+/// Turns developer messages into system messages. If there were any, it also joins all system messages.
+fn replace_developer_role(mut messages: Vec<Message<'_>>) -> Vec<Message<'_>> {
+    let mut has_replaced = false;
+    for message in messages.iter_mut().filter(|message| message.role == "developer") {
+        message.role = "system";
+        has_replaced = true;
+    }
+    if has_replaced { join_system_messages(messages) } else { messages }
 }
 
 impl<'a> Message<'a> {
     fn new(message: &'a Value, supports: TemplateSupport) -> Result<Self, MessageError> {
         let string_field = |key: &str| message.get(key).and_then(Value::as_str);
         let role = string_field("role").ok_or(MessageError::InvalidRole)?;
-        let content = message.get("content").unwrap_or(&Value::Null);
-        // Content keeps its form if the template supports it, but the result of a tool is always a string.
-        let prefers_list = content.is_array() || !supports.string_content;
-        let texts = content_texts(content)?;
-        let content = if prefers_list && supports.list_content && role != "tool" {
-            Content::Parts(texts.into_iter().map(Part::new).collect())
-        } else {
-            Content::Text(join_lines(texts))
-        };
+        let content = prepare_content(&message["content"], role, supports)?;
         let reasoning = ["reasoning_content", "thinking", "reasoning"].into_iter().find_map(string_field);
         Ok(Self {
             role,
@@ -129,6 +125,17 @@ impl Content<'_> {
 impl<'a> Part<'a> {
     fn new(text: &'a str) -> Self {
         Self { r#type: "text", text: text.into() }
+    }
+}
+
+/// Converts content. It keeps its form if the template supports that, but the result of a tool is always a string.
+fn prepare_content<'a>(content: &'a Value, role: &str, supports: TemplateSupport) -> Result<Content<'a>, MessageError> {
+    let prefers_list = content.is_array() || !supports.string_content;
+    let texts = content_texts(content)?;
+    if prefers_list && supports.list_content && role != "tool" {
+        Ok(Content::Parts(texts.into_iter().map(Part::new).collect()))
+    } else {
+        Ok(Content::Text(join_lines(texts)))
     }
 }
 

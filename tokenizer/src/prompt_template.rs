@@ -16,7 +16,9 @@ const MAX_STEPS: u64 = 100_000;
 /// the pages that are used take memory.
 const STACK_BYTES: usize = 256 << 20;
 
-static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(|| {
+static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(restricted_environment);
+
+fn restricted_environment() -> Environment<'static> {
     let mut environment = jinja::environment();
     environment.set_undefined_behavior(UndefinedBehavior::Strict);
     environment.set_fuel(Some(MAX_STEPS));
@@ -31,14 +33,14 @@ static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(|| {
         _ => jinja::call_method(state, value, method, arguments),
     });
     environment
-});
+}
 
 /// Rendered prompt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RenderedPrompt {
     /// The complete prompt.
     pub text: String,
-    /// Length of the prefix that was written before any variable was read. It is the same for all variables.
+    /// Length of the prefix that was written before any variable was read. It doesn't depend on their values.
     pub stable_bytes: usize,
 }
 
@@ -86,7 +88,7 @@ fn render_on_this_thread(
     let template = jinja::to_minijinja(template);
     let rendered = ENVIRONMENT.template_from_str(&template)?.render_captured_to(variables, &mut writer).map(drop);
     // Exceeding the limit also fails the rendering, but with a less helpful error.
-    if writer.text.len() > max_bytes {
+    if writer.exceeds_limit() {
         return Err(RenderError::TooLong(max_bytes));
     }
     rendered?;
@@ -122,13 +124,19 @@ struct PromptWriter {
     max_bytes: usize,
 }
 
+impl PromptWriter {
+    fn exceeds_limit(&self) -> bool {
+        self.text.len() > self.max_bytes
+    }
+}
+
 impl Write for PromptWriter {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
         self.text.extend_from_slice(text);
         if !self.was_variable_read.load(Relaxed) {
             self.stable_bytes = self.text.len();
         }
-        if self.text.len() > self.max_bytes {
+        if self.exceeds_limit() {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
         Ok(text.len())

@@ -30,8 +30,8 @@ impl Index {
         if replica.is_cleared() {
             self.totals.dead_entries = self.totals.dead_entries + added - removed;
         } else {
-            replica.digest = replica.digest.wrapping_add(edit.digest);
-            self.digest = self.digest.wrapping_add(edit.digest);
+            replica.digest = replica.digest.wrapping_add(edit.digest_change);
+            self.digest = self.digest.wrapping_add(edit.digest_change);
             self.count_token_changes(scope_number, replica_number);
             if added != removed {
                 self.count_in_scope(&shared, scope_number, added, removed);

@@ -9,11 +9,11 @@
 
 use crate::applied::Applied;
 use crate::apply::Index;
-use crate::apply::ingest::{effective_tier, effective_time_us, is_valid_group};
+use crate::apply::ingest::{effective_tier, effective_time_us, is_valid_group, is_valid_single};
 use crate::apply::registry::CatalogGuard;
 use crate::apply::write::EntryOwner;
 use crate::delta::{EngineDelta, EntryGroup, RemovedHashes, Update};
-use crate::limits::{is_valid_hash, is_valid_name};
+use crate::limits::is_valid_name;
 use crate::period;
 use crate::store::{Block, ChainTail, EntryAttributes, HeldRanges};
 use std::cmp::Reverse;
@@ -59,8 +59,7 @@ impl Index {
         applied: &mut Applied,
     ) {
         let update = &report.update;
-        if !self.admits_replica(guard, update, applied) || !self.admits_names(guard, update, applied) {
-            applied.refuse_replica(update.replica_id());
+        if !self.admit_update(guard, update, applied) {
             return;
         }
         // The size only serves to guess parents, so a wrong value affects nothing but the layout in memory.
@@ -90,7 +89,7 @@ impl Index {
         let chain: Vec<Block<'_>> = group.chain.iter().flat_map(|chain| chain.blocks()).collect();
         let mut later: Vec<Block<'_>> = Vec::with_capacity(group.singles.len());
         for (hash, tokens) in group.singles.iter() {
-            if is_valid_hash(hash) && tokens >= 0 {
+            if is_valid_single(hash, tokens) {
                 later.push((hash, tokens));
             } else {
                 applied.refused += 1;

@@ -57,11 +57,7 @@ impl Index {
     /// inactive longest, if there is one.
     fn make_room_for_engine(&mut self, tenant: &str) -> bool {
         let engines = self.tables.engines.load_full();
-        let limit = match self.meta.tenant_limits.max_replicas {
-            // The tenant has no limit of its own.
-            0 => MAX_ENGINES,
-            limit => limit as usize,
-        };
+        let limit = self.replica_limit().map_or(MAX_ENGINES, |limit| limit as usize);
         // The first comparison usually avoids counting the tenant's engines.
         let tenant_has_room = engines.len() < limit || engines.of_tenant(tenant).count() < limit;
         if tenant_has_room && engines.len() < MAX_ENGINES {
@@ -177,7 +173,7 @@ impl Index {
     }
 
     /// Hides all replicas whose engines are registered and not active.
-    pub(crate) fn hide_inactive_engines(&mut self) {
+    pub(crate) fn hide_inactive_replicas(&mut self) {
         let tables = Arc::clone(&self.tables);
         let guard = CatalogGuard::new(&tables);
         for engine in tables.engines.load().iter() {

@@ -87,6 +87,10 @@ pub(super) fn is_valid_group(group: &EntryGroup) -> bool {
     has_valid_entries && adapter.len() <= MAX_ID_BYTES
 }
 
+pub(super) fn is_valid_single(hash: &[u8], tokens: i32) -> bool {
+    is_valid_hash(hash) && tokens >= 0
+}
+
 /// Tier of a group's entries. The API sends a missing tier as 0.
 pub(super) fn effective_tier(group: &EntryGroup) -> i32 {
     if group.tier == 0 { DEFAULT_TIER } else { group.tier }
@@ -148,8 +152,7 @@ impl Index {
         if !self.can_defer(&update.tenant, seen_us) {
             self.evict_deferred(guard, applied);
         }
-        if !self.admits_replica(guard, update, applied) || !self.admits_names(guard, update, applied) {
-            applied.refuse_replica(update.replica_id());
+        if !self.admit_update(guard, update, applied) {
             return;
         }
         if !run.can_continue_with(update, seen_us) {
@@ -225,7 +228,7 @@ impl Index {
             run.owner = self.remove_owner_if_empty(guard, owner, &blocks, applied);
         }
         for (hash, tokens) in singles.iter() {
-            if !is_valid_hash(hash) || tokens < 0 {
+            if !is_valid_single(hash, tokens) {
                 applied.refused += 1;
             } else if !run.try_extend(adapter, tier, hash, tokens) {
                 added += self.write_run(guard, run, applied);
@@ -256,9 +259,18 @@ impl Index {
         self.ensure_owner(guard, source.update, adapter, None)
     }
 
+    /// Checks the tenant's limits on replicas and names. If the update exceeds one, refuses it and returns false.
+    pub(super) fn admit_update(&mut self, guard: &CatalogGuard<'_>, update: &Update, applied: &mut Applied) -> bool {
+        let has_room = self.make_room_for_replica(guard, update, applied) && self.admits_names(guard, update, applied);
+        if !has_room {
+            applied.refuse_replica(update.replica_id());
+        }
+        has_room
+    }
+
     /// True if the update's replica exists, or its tenant may have another replica. The deferred evictions may remove
     /// replicas, so they run before an update is refused.
-    pub(super) fn admits_replica(&mut self, guard: &CatalogGuard<'_>, update: &Update, applied: &mut Applied) -> bool {
+    fn make_room_for_replica(&mut self, guard: &CatalogGuard<'_>, update: &Update, applied: &mut Applied) -> bool {
         if !self.is_at_replica_limit(guard, &update.tenant) {
             return true;
         }
@@ -267,19 +279,19 @@ impl Index {
             || self.find_replica(guard, &update.tenant, &update.model, &update.replica).is_some()
     }
 
+    /// Maximum number of replicas of each tenant, if there is a limit.
+    pub(super) fn replica_limit(&self) -> Option<u32> {
+        Some(self.meta.tenant_limits.max_replicas).filter(|&limit| limit > 0)
+    }
+
     fn is_at_replica_limit(&self, guard: &CatalogGuard<'_>, tenant: &str) -> bool {
-        let limit = self.meta.tenant_limits.max_replicas;
-        let is_unlimited = limit == 0;
-        if is_unlimited {
-            return false;
-        }
+        let Some(limit) = self.replica_limit() else { return false };
         guard.tables.tenant(tenant, &guard.names).is_some_and(|tenant| self.tenants[tenant.number].replicas >= limit)
     }
 
     /// True if nothing has to be evicted or purged, even after the tenant adds `new_entries` entries.
     fn needs_no_removal(&self, tenant: &str, new_entries: usize) -> bool {
-        let has_cap = self.meta.max_entries > 0;
-        let fits = !has_cap || self.capped_entries() + new_entries as u64 <= self.meta.max_entries;
+        let fits = self.entry_cap().is_none_or(|cap| self.capped_entries() + new_entries as u64 <= cap);
         fits && !self.has_cleared_replicas() && !self.policies.quotas.contains_key(tenant)
     }
 
@@ -332,7 +344,7 @@ impl Index {
         parent: Option<ChainTail>,
         applied: &mut Applied,
     ) -> u64 {
-        let added = self.write_at_cap(guard, owner, blocks, attributes, parent, applied);
+        let added = self.write_and_record(guard, owner, blocks, attributes, parent, applied);
         if added > 0 {
             // An update has no sequence number, so the low bits of its time identify it.
             let report_id = attributes.seen_us as u32;
@@ -341,8 +353,8 @@ impl Index {
         added
     }
 
-    /// Removes the owner if it has no entries, which happens if the store had no space for any of `blocks`. A snapshot
-    /// couldn't represent such a replica. Returns the owner if it still exists.
+    /// Returns the owner if its replica has entries. Otherwise the store had no space for `blocks`: counts them as
+    /// refused, and removes the owner, because a snapshot can't represent an empty replica.
     pub(super) fn remove_owner_if_empty(
         &mut self,
         guard: &CatalogGuard<'_>,

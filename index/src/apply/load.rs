@@ -68,7 +68,7 @@ impl SnapshotLoader {
     pub fn finish(mut self, log_index: u64, expected_digest: u128) -> Result<Index, LoadError> {
         let header = self.header.ok_or(LoadError::Header)?;
         self.index.set_policies(&self.policies);
-        self.index.hide_inactive_engines();
+        self.index.hide_inactive_replicas();
         self.index.sync_orders();
         let found = self.index.digest();
         if found != expected_digest {

@@ -93,6 +93,8 @@ pub struct Index {
     block_sizes: BlockSizes,
     /// Memory of all replicas and partitions in bytes.
     name_bytes: u64,
+    /// The id that was last assigned to a tenant, domain, scope or partition.
+    last_id: u64,
 
     // Buffers, caches and work in progress.
     /// Reusable buffer for writes.
@@ -115,8 +117,6 @@ pub struct Index {
     /// Cleared replicas that still have entries.
     cleared: BTreeMap<ClearNumber, ReplicaNumber>,
     pub(crate) next_clear_number: ClearNumber,
-    /// The id that was last assigned to a tenant, domain, scope or partition.
-    last_id: u64,
     pub(crate) sessions: Sessions,
     meta: ClusterMeta,
     policies: PolicySet,
@@ -127,7 +127,7 @@ pub struct Index {
     digest: u128,
     /// All totals but `sessions`, which [`Index::totals`] fills in.
     totals: Totals,
-    /// Changes of the last log entry.
+    /// Changes of the last log entry. Their order can differ between nodes, but their net effect is the same.
     changes: RecordedChanges,
     /// The current [eviction period](crate::period) of registered engines.
     pub(crate) period: Period,
@@ -156,6 +156,8 @@ impl Index {
             retired_slots: VecDeque::new(),
             changed_lists: ChangedLists::default(),
             block_sizes: BlockSizes::default(),
+            name_bytes: 0,
+            last_id: 0,
             edits: Vec::new(),
             position_buffer: Vec::new(),
             pending_eviction: None,
@@ -166,7 +168,6 @@ impl Index {
             snapshot_walk: None,
             cleared: BTreeMap::new(),
             next_clear_number: 0,
-            last_id: 0,
             sessions: Sessions::default(),
             meta: ClusterMeta::default(),
             policies: PolicySet::default(),
@@ -176,7 +177,6 @@ impl Index {
             digest: 0,
             totals: Totals::default(),
             changes: RecordedChanges::default(),
-            name_bytes: 0,
             period: Period::default(),
             sweep_exhausted_budget: false,
             restore: None,

@@ -114,12 +114,12 @@ impl<'t> CatalogGuard<'t> {
 
     fn add_name(&self, kind: NameKind, parent: u64, name: &Arc<str>, item: NamedItem) {
         self.tables.names.insert(NameKey { kind, parent, name: Arc::clone(name) }, item, &self.names);
-        self.tables.name_changed(kind);
+        self.tables.record_name_change(kind);
     }
 
     fn remove_name(&self, kind: NameKind, parent: u64, name: &str) {
         self.tables.names.remove(&NameRef { kind, parent, name }, &self.names);
-        self.tables.name_changed(kind);
+        self.tables.record_name_change(kind);
     }
 }
 
@@ -172,7 +172,7 @@ impl Index {
         Some(replica)
     }
 
-    /// Creates a replica without registering its name.
+    /// Creates a replica that can't be found by its name.
     pub(crate) fn create_replica(
         &mut self,
         guard: &CatalogGuard<'_>,
@@ -395,7 +395,7 @@ impl Index {
     }
 
     /// Removes the name of a replica that is empty or being cleared, so that it can no longer be found.
-    pub(crate) fn unregister_replica(&mut self, guard: &CatalogGuard<'_>, replica: &Arc<Replica>) {
+    pub(crate) fn remove_replica_name(&mut self, guard: &CatalogGuard<'_>, replica: &Arc<Replica>) {
         self.last_replica = None;
         guard.remove_name(NameKind::Replica, replica.domain.id, &replica.name);
         self.empty_slot(replica);
@@ -403,8 +403,7 @@ impl Index {
         self.tenants[replica.domain.tenant.number].replicas -= 1;
     }
 
-    /// Removes an unregistered replica without entries and stats. Also removes its domain and tenant if they become
-    /// empty.
+    /// Removes a replica that has lost its name, entries and stats, and its domain and tenant if they become empty.
     pub(crate) fn remove_replica(&mut self, guard: &CatalogGuard<'_>, number: u32) {
         let Some(replica) = self.replicas.remove(number) else { return };
         let domain = &replica.shared.domain;

@@ -80,9 +80,9 @@ impl Index {
 
     /// True for a valid replica whose engine hasn't registered in this cluster.
     fn is_restorable_replica(&self, id: &ReplicaId) -> bool {
-        let is_valid =
-            [&id.tenant, &id.model, &id.replica].iter().all(|name| is_valid_name(name)) && id.tenant != RESERVED_TENANT;
-        is_valid && self.engine(id).is_none_or(|engine| engine.registration().cluster_id == RESTORED_CLUSTER_ID)
+        [&id.tenant, &id.model, &id.replica].iter().all(|name| is_valid_name(name))
+            && id.tenant != RESERVED_TENANT
+            && self.engine(id).is_none_or(|engine| engine.registration().cluster_id == RESTORED_CLUSTER_ID)
     }
 
     fn has_expired(&self, tenant: &str, last_seen_us: u64) -> bool {
@@ -113,7 +113,7 @@ impl Index {
             restored.insert(id, (engine, EngineState { last_report_us, status: state.status, ..Default::default() }));
         }
         self.set_engines(restored.into_values().collect());
-        self.hide_inactive_engines();
+        self.hide_inactive_replicas();
     }
 
     fn restore_stats(&mut self, guard: &CatalogGuard<'_>, row: &StatsRow) {
@@ -164,7 +164,8 @@ impl Index {
         cleared.is_none() && is_current && has_valid_partition && self.is_restorable_replica(&id)
     }
 
-    /// Writes the missing `blocks` with the names and attributes of `entry`. Returns the number of new entries.
+    /// Removes the blocks that the replica already holds from `blocks`, and writes the others with the names and
+    /// attributes of `entry`. Returns the number of new entries.
     fn restore_chain(
         &mut self,
         guard: &CatalogGuard<'_>,

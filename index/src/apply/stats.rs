@@ -69,7 +69,7 @@ pub(crate) fn expiry_key(replica: &Replica, report: &StatsReport) -> StatsKey {
         tenant: Arc::clone(&replica.domain.tenant.name),
         model: Arc::clone(&replica.domain.model),
         replica: Arc::clone(&replica.name),
-        number: replica.number,
+        replica_number: replica.number,
     }
 }
 

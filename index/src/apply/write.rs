@@ -27,6 +27,14 @@ pub(crate) struct EntryOwner {
     pub(crate) partition: Arc<Partition>,
 }
 
+impl EntryOwner {
+    fn ids(&self) -> OwnerIds {
+        let Self { replica, partition } = self;
+        let domain = replica.domain.id;
+        OwnerIds { domain, partition: partition.id, partition_number: partition.number, slot: replica.slot }
+    }
+}
+
 /// True if an entry with `tokens` tokens looks like the next block of the chain that ends with `tail`.
 pub(crate) fn continues_chain(tail: &ChainTail, partition_number: u32, tokens: i32) -> bool {
     tail.partition_number == partition_number && is_next_block(tail.tokens, tail.step, tokens)
@@ -44,7 +52,7 @@ pub(crate) fn is_next_block(last_tokens: i32, last_step: i32, tokens: i32) -> bo
 
 /// The result of a write that may have stopped early.
 struct Written {
-    blocks: usize,
+    block_count: usize,
     new_entries: u64,
 }
 
@@ -63,12 +71,12 @@ impl Index {
         attributes: EntryAttributes,
         tail: Option<ChainTail>,
     ) -> u64 {
-        self.write_until(owner, blocks, attributes, tail, OnOlderEntry::Refresh).new_entries
+        self.write_until_stopped(owner, blocks, attributes, tail, OnOlderEntry::Refresh).new_entries
     }
 
-    /// Like [`Index::write`], but runs the deferred evictions before it refreshes an entry that they might remove. Also
-    /// records the changes for watchers.
-    pub(crate) fn write_at_cap(
+    /// Like [`Index::write`], but records the changes for watchers. Deferred evictions run before an entry is
+    /// refreshed, because they might remove that entry.
+    pub(crate) fn write_and_record(
         &mut self,
         guard: &CatalogGuard<'_>,
         owner: &EntryOwner,
@@ -78,9 +86,9 @@ impl Index {
         applied: &mut Applied,
     ) -> u64 {
         let on_older = if self.has_deferred_evictions() { OnOlderEntry::Stop } else { OnOlderEntry::Refresh };
-        let written = self.write_until(owner, blocks, attributes, tail, on_older);
-        let (head, rest) = blocks.split_at(written.blocks);
-        self.changes.record_added(owner, head);
+        let written = self.write_until_stopped(owner, blocks, attributes, tail, on_older);
+        let (done, rest) = blocks.split_at(written.block_count);
+        self.changes.record_added(owner, done);
         if rest.is_empty() {
             return written.new_entries;
         }
@@ -92,7 +100,7 @@ impl Index {
     }
 
     /// Adds or refreshes entries, until `on_older` or a lack of memory stops the write.
-    fn write_until(
+    fn write_until_stopped(
         &mut self,
         owner: &EntryOwner,
         blocks: &[Block<'_>],
@@ -102,19 +110,13 @@ impl Index {
     ) -> Written {
         let replica_number = owner.replica.number;
         let partition_number = owner.partition.number;
-        let owner_ids = OwnerIds {
-            domain: owner.replica.domain.id,
-            partition: owner.partition.id,
-            partition_number,
-            slot: owner.replica.slot,
-        };
         let mut digester =
             EntryDigester::new(&self.replicas[replica_number].name_hash, &self.partitions[partition_number].name_hash);
         // Reuse the buffer. It is moved out, because the loop below borrows `self` mutably.
         let mut edits = std::mem::take(&mut self.edits);
         edits.clear();
         let mut insertion =
-            Insertion { owner: owner_ids, attributes, on_older, tail, digester: &mut digester, edits: &mut edits };
+            Insertion { owner: owner.ids(), attributes, on_older, tail, digester: &mut digester, edits: &mut edits };
         let written_blocks = self.store.insert(&mut insertion, blocks);
         self.count_fresh_entries(written_blocks as u64, attributes.seen_us);
         self.replicas[replica_number].tail = insertion.tail;
@@ -127,7 +129,7 @@ impl Index {
         }
         self.edits = edits;
         self.split_crowded_slabs();
-        Written { blocks: written_blocks, new_entries }
+        Written { block_count: written_blocks, new_entries }
     }
 
     /// Removes a replica's entries in the sorted `ranges` of a slab. Returns how many were removed.
@@ -176,7 +178,7 @@ impl Index {
         while let Some(state) = self.replicas.get(replica_number) {
             let slot = state.shared.slot;
             // Stop at `bound`, or where the replica's next slab is due, whichever comes first.
-            let slab_bound = bound.into_iter().chain(top.next).min();
+            let slab_bound = bound.into_iter().chain(top.others_bound).min();
             let ranges = self.store.ranges_to_evict(top.position(), slot, rank_by, slab_bound, limit - evicted_count);
             let removed = self.remove_entries(guard, replica_number, top.slab, &ranges);
             evicted_count += removed;
@@ -205,7 +207,7 @@ impl Index {
             }
             None => {
                 self.remove_from_orders(replica_number);
-                self.unregister_replica(guard, &shared);
+                self.remove_replica_name(guard, &shared);
             }
         }
         self.remove_replica(guard, replica_number);

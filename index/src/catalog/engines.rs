@@ -162,7 +162,7 @@ impl EngineCatalog {
 
     /// Returns a warning for the producer if the hash length or block size of an update differs from the reference
     /// of its scope. Checks only the first entry.
-    pub(crate) fn contradiction(&self, update: &Update) -> Option<String> {
+    pub(crate) fn contradiction_warning(&self, update: &Update) -> Option<String> {
         let first = update.entries.first()?;
         let reference =
             self.reference(ScopeNames { tenant: &update.tenant, model: &update.model, scheme: &update.scheme })?;
@@ -179,7 +179,7 @@ impl EngineCatalog {
                 update.replica
             ));
         }
-        // Only the first block of a chain reveals the block size.
+        // A single hash can cover any number of blocks, so only a chain reveals the update's block size.
         let block_tokens = reference.block_tokens()?;
         if first.chain.is_none() || u32::try_from(tokens) == Ok(block_tokens) {
             return None;

@@ -3,6 +3,8 @@
 //! An item's `number` is its index in the writer's state, and is reused. Its `id` is never reused. The entries of a
 //! cleared replica are *dead* until they are purged, and all other entries are *visible*. The replica of an inactive
 //! engine is *hidden*: lookups don't return it, although its entries still count as visible.
+//!
+//! A *slot* is the number by which the store refers to a replica within its domain.
 
 use crate::catalog::live_stats::LiveStats;
 use crate::catalog::pressure_cell::PressureCell;
@@ -66,7 +68,7 @@ pub(crate) fn is_same_name(a: &str, b: &str) -> bool {
     }
     let (Some(a_tail), Some(b_tail)) = (a.last_chunk(), b.last_chunk()) else {
         // The names are shorter than 8 bytes.
-        return a.iter().zip(b).fold(0, |differing_bits, (a, b)| differing_bits | (a ^ b)) == 0;
+        return a.iter().zip(b).fold(0, |differing_bits, (a_byte, b_byte)| differing_bits | (a_byte ^ b_byte)) == 0;
     };
     // Compare the last 8 bytes, and then all full groups of 8 bytes, which may overlap them.
     let mut differing_bits = u64::from_ne_bytes(*a_tail) ^ u64::from_ne_bytes(*b_tail);
@@ -313,7 +315,7 @@ impl Partition {
 /// are purged; a new report creates a new one.
 pub(crate) struct Replica {
     pub(crate) number: u32,
-    /// Slot of the replica in its domain. The store refers to replicas by slot.
+    /// Slot of the replica in its domain.
     pub(crate) slot: u32,
     pub(crate) domain: Arc<Domain>,
     pub(crate) name: Arc<str>,

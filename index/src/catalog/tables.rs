@@ -32,7 +32,7 @@ pub(crate) struct Tables {
     pub(crate) store: Arc<SharedStore>,
     /// Visible entries, without the reserved tenant.
     pub(crate) entries: Counter,
-    /// The inferred block sizes of replicas, if they are certain.
+    /// The block size of each replica that has enough entries to infer it with certainty.
     pub(crate) block_sizes: HashMap<ScopedReplica, ReplicaBlockSize, SeededHash>,
     /// Registered engines.
     pub(crate) engines: ArcSwap<EngineCatalog>,
@@ -76,7 +76,7 @@ impl Tables {
     }
 
     /// Records that a name was added or removed. Only for the writer.
-    pub(crate) fn name_changed(&self, kind: NameKind) {
+    pub(crate) fn record_name_change(&self, kind: NameKind) {
         if kind != NameKind::Replica {
             // A reader that sees the new version must also see the changed name.
             self.names_version.fetch_add(1, Ordering::Release);
@@ -163,7 +163,7 @@ impl Tables {
     }
 }
 
-/// Type of a name.
+/// The kind of item that a name refers to.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum NameKind {
     Tenant,
@@ -174,7 +174,8 @@ pub(crate) enum NameKind {
     Replica,
 }
 
-/// Name with its type and the id of its parent.
+/// Name with its kind and the id of its parent. A tenant is the parent of its domains, a domain of its scopes and
+/// replicas, and a scope of its partitions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NameKey {
     pub(crate) kind: NameKind,

@@ -37,7 +37,7 @@ pub struct ReplicaStatus {
     pub scheme: Arc<str>,
     /// Number of entries.
     pub entries: u64,
-    /// Latest stats, and the last time that the replica was heard of in microseconds.
+    /// Latest stats. Their time is when the replica was last heard of, which can be after it reported them.
     pub stats: Option<TimedStats>,
     /// Registration, if the engine is registered.
     pub engine: Option<EngineSummary>,
@@ -132,14 +132,13 @@ pub(crate) fn replicas(tables: &Tables) -> Vec<ReplicaStatus> {
     let catalog = tables.engines.load();
     let now_us = tables.status.load().time_us;
     for engine in catalog.iter() {
-        let empty = |id: &ReplicaId| ReplicaStatus {
+        let row = rows.entry(engine.id().clone()).or_insert_with_key(|id| ReplicaStatus {
             id: id.clone(),
             scheme: Arc::default(),
             entries: 0,
             stats: None,
             engine: None,
-        };
-        let row = rows.entry(engine.id().clone()).or_insert_with_key(empty);
+        });
         row.engine = Some(catalog.summary(engine, now_us));
         row.stats = engine.live_stats().or(row.stats);
     }
@@ -271,6 +270,7 @@ impl SummaryBuilder {
             let tenant = Arc::from(id.tenant.as_str());
             let stats = LatestStats { model: id.model.as_str().into(), stats, liveness_us: at_us };
             self.row(Arc::clone(&tenant), id.replica.as_str().into()).keep_if_latest(stats);
+            // List the tenant even if it has neither entries nor logged stats.
             self.prefixes_by_tenant.entry(tenant).or_insert(0);
         }
     }
@@ -306,10 +306,8 @@ fn entries_per_replica(tables: &Tables, hash_seed: u64) -> Vec<ReplicaEntries> {
     let slots_by_partition = slots_by_partition(tables, hash_seed);
     let mut by_replica = HashMap::with_hasher(SeededHash(hash_seed));
     for_each_span(&tables.store, |partition, span| {
-        let Some(replica) = slots_by_partition.get(&partition).and_then(|slots| slots.get_including_hidden(span.slot))
-        else {
-            return;
-        };
+        let Some(slots) = slots_by_partition.get(&partition) else { return };
+        let Some(replica) = slots.get_including_hidden(span.slot) else { return };
         let empty = || ReplicaEntries { replica: Arc::clone(replica), entries: 0, newest_us: 0 };
         let totals = by_replica.entry(Arc::as_ptr(replica)).or_insert_with(empty);
         totals.entries += u64::from(span.len());

@@ -8,8 +8,8 @@ use crate::lookup::config::LookupRules;
 use crate::lookup::explanation::{Explanation, InputKind, LookupInput, ReplicaDepth, ReplicaMatch, RunEnd};
 use crate::lookup::match_rule::of_slot;
 use crate::lookup::reason::Gate;
-use crate::lookup::request::{LookupAnswer, LookupRequest, Prompt};
-use crate::lookup::resolve::{LookupKeys, salt_root};
+use crate::lookup::request::{LookupAnswer, LookupRequest};
+use crate::lookup::resolve::{KeySource, LookupKeys, chain_tokens, computed_chain_tokens, key_source, salt_root};
 use crate::lookup::scope_cache::resolve_names;
 use crate::lookup::scoring::{self, Freshness};
 use crate::lookup::scratch::LookupScratch;
@@ -33,11 +33,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     /// Runs the lookup and explains it.
     pub(crate) fn explain(&self) -> Explanation {
         let rules = LookupRules::of(self.settings.policy(self.request.tenant), self.config);
-        // A replica has a gap if it holds a block beyond the end of its match.
-        let mut gaps = self.depths();
-        gaps.retain(ReplicaDepth::has_gap);
-        gaps.sort_by_key(|gap| std::cmp::Reverse(gap.deepest_block));
-        gaps.truncate(MAX_LISTED);
+        let gaps = self.deepest_gaps();
         self.answer_with_trace(&mut LookupScratch::default(), |answer, trace| {
             let mut explanation = self.explain_answer(answer.to_owned(), &rules, gaps);
             if let Some(trace) = trace {
@@ -45,6 +41,15 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             }
             explanation
         })
+    }
+
+    /// Returns the replicas that hold a block beyond the end of their match, the deepest first.
+    fn deepest_gaps(&self) -> Vec<ReplicaDepth> {
+        let mut gaps = self.depths();
+        gaps.retain(ReplicaDepth::has_gap);
+        gaps.sort_by_key(|gap| std::cmp::Reverse(gap.deepest_block));
+        gaps.truncate(MAX_LISTED);
+        gaps
     }
 
     /// Returns the parts of the explanation that exist for every lookup.
@@ -80,7 +85,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             if let Some(first) = keys.first() {
                 explanation.known_elsewhere = known_elsewhere(self.tables, self.request, first);
             }
-            explanation.matching_block_tokens = self.matching_block_tokens(trace.query);
+            explanation.matching_block_tokens = self.matching_block_tokens(trace.query, rules);
         }
     }
 
@@ -100,13 +105,13 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let mut holders =
             BlockHolders { tables: self.tables, probe: including_expired, keys, by_block: BTreeMap::new() };
 
-        let matches = holders.with_expired(&trace.ranking.matches, freshness);
+        let matches = holders.matches_including_expired(&trace.ranking.matches, freshness);
         let mut replicas = Vec::new();
         for found in &matches {
             let Some(replica) = slots.get_including_hidden(found.slot) else { continue };
             let gate = replica_gate(found, slots, &weights).or(lookup_gate);
-            let power = weights.weight(trace.ranking.count_at_least(found.tokens));
-            replicas.push((found.slot, self.replica_match(found, replica, freshness, power, gate)));
+            let weight = weights.weight(trace.ranking.count_at_least(found.tokens));
+            replicas.push((found.slot, self.replica_match(found, replica, freshness, weight, gate)));
         }
         replicas.sort_by(|(_, a), (_, b)| listing_order(a, b));
         replicas.truncate(MAX_REPLICAS);
@@ -125,11 +130,11 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         found: &Match,
         replica: &Replica,
         freshness: &Freshness,
-        power: f32,
+        weight: f32,
         gate: Option<Gate>,
     ) -> ReplicaMatch {
         let slo_weight = scoring::slo_weight(self.config, self.request.ttft_ms);
-        let fresh = freshness.of(found.seen_us);
+        let match_freshness = freshness.of(found.seen_us);
         let pressure = self.pressure_factor(replica, freshness.ttl_us());
         ReplicaMatch {
             replica: Arc::clone(&replica.name),
@@ -139,23 +144,20 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             end: RunEnd::Complete,
             next_hash: Vec::new(),
             tier: reported_tier(found.coldness),
-            freshness: fresh,
+            freshness: match_freshness,
             pressure_factor: pressure,
-            slo_factor: scoring::slo_factor(slo_weight, fresh),
-            distinguishing_power: power,
-            score: scoring::match_score(found.tokens, fresh, pressure, slo_weight, power),
+            slo_factor: scoring::slo_factor(slo_weight, match_freshness),
+            distinguishing_power: weight,
+            score: scoring::match_score(found.tokens, match_freshness, pressure, slo_weight, weight),
             gate,
         }
     }
 
     /// Returns the smallest block size with which the first block of the request's token ids matches.
-    fn matching_block_tokens(&self, query: &Query<'_, '_, B>) -> Option<u32> {
+    fn matching_block_tokens(&self, query: &Query<'_, '_, B>, rules: &LookupRules) -> Option<u32> {
         let LookupKeys::ComputedChain { .. } = query.resolved.keys else { return None };
         let probe = query.partition?.probe;
-        let tokens = match (self.request.token_ids, self.request.prompt) {
-            ([], Prompt::Tokens(tokens)) => tokens,
-            (tokens, _) => tokens,
-        };
+        let KeySource::Tokens(tokens) = key_source(self.request, rules) else { return None };
         let root = salt_root(self.request);
         let mut found = Vec::new();
         for size in 1..=tokens.len().min(MAX_BLOCK_TOKENS) {
@@ -194,12 +196,11 @@ fn listing_order(a: &ReplicaMatch, b: &ReplicaMatch) -> Ordering {
 fn input<B>(keys: &LookupKeys<'_, B>, request: &LookupRequest<'_, B>) -> LookupInput {
     match *keys {
         LookupKeys::Chain { hashes, counts } => {
-            let tokens = counts.iter().copied().fold(0, i32::saturating_add);
-            LookupInput { kind: InputKind::BlockHashes, blocks: hashes.len(), tokens }
+            LookupInput { kind: InputKind::BlockHashes, blocks: hashes.len(), tokens: chain_tokens(counts) }
         }
         LookupKeys::ComputedChain { hashes, block_tokens } => {
-            let blocks = i32::try_from(hashes.len()).unwrap_or(i32::MAX);
-            LookupInput { kind: InputKind::TokenIds, blocks: hashes.len(), tokens: blocks.saturating_mul(block_tokens) }
+            let tokens = computed_chain_tokens(hashes.len(), block_tokens);
+            LookupInput { kind: InputKind::TokenIds, blocks: hashes.len(), tokens }
         }
         LookupKeys::Exact([]) => {
             LookupInput { kind: InputKind::PrefixHash, blocks: 0, tokens: request.prefix_token_count }
@@ -241,7 +242,7 @@ impl<B: AsRef<[u8]>> BlockHolders<'_, '_, B> {
     }
 
     /// Returns `matches`, followed by an empty match for each other replica whose first block has expired.
-    fn with_expired(&mut self, matches: &[Match], freshness: &Freshness) -> Vec<Match> {
+    fn matches_including_expired(&mut self, matches: &[Match], freshness: &Freshness) -> Vec<Match> {
         let mut all = matches.to_vec();
         for holder in self.of_block(0) {
             let has_expired = freshness.time_since_expiry_us(holder.seen_us).is_some();
@@ -286,15 +287,15 @@ fn known_names<B>(tables: &Tables, request: &LookupRequest<'_, B>, gate: Gate) -
     };
     let Some((kind, parent)) = siblings else { return Vec::new() };
     let of_parent = tables.names.iter(&guard).filter(|(key, _)| key.kind == kind && key.parent == parent);
-    let in_use = of_parent.filter(|(_, item)| is_in_use(item));
-    let mut names: Vec<Arc<str>> = in_use.map(|(key, _)| Arc::clone(&key.name)).collect();
+    let suggested = of_parent.filter(|(_, item)| may_be_suggested(item));
+    let mut names: Vec<Arc<str>> = suggested.map(|(key, _)| Arc::clone(&key.name)).collect();
     names.sort_unstable();
     names.truncate(MAX_LISTED);
     names
 }
 
-/// True if the name of `item` may be suggested to a caller.
-fn is_in_use(item: &NamedItem) -> bool {
+/// False for the reserved tenant, and for a tenant, domain or scope without entries.
+fn may_be_suggested(item: &NamedItem) -> bool {
     match item {
         NamedItem::Tenant(tenant) => !tenant.is_reserved && tenant.entries.get() > 0,
         NamedItem::Domain(domain, _) => domain.entries.get() > 0,

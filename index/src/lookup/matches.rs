@@ -58,7 +58,7 @@ fn held_blocks(found: &Match) -> HeldBlocks {
     HeldBlocks { blocks: found.depth, tier: span::reported_tier(found.coldness) }
 }
 
-/// True if an update only moves entries that the replica already holds to a colder tier.
+/// True if an update has no stats, and the replica already holds each of its entries in a warmer tier.
 pub(crate) fn is_demotion(tables: &Tables, update: &Update, now_us: u64, scratch: &mut LookupScratch) -> bool {
     if update.stats.is_some() || update.entries.iter().any(|group| !COLD_TIERS.contains(&group.tier)) {
         return false;
@@ -116,6 +116,7 @@ pub(crate) fn find<B: AsRef<[u8]>, R>(
     } else {
         let never_interrupted = || false;
         probe.chain(&tables.store, hashes, matches, &mut WorkLimit::new(&never_interrupted));
+        // The engine of a hybrid model can resume a prompt only at some positions.
         resume_points::shorten(&probe, &tables.store, hashes, matches);
     }
     on_result(Holders { matches, slots: &slots })

@@ -107,20 +107,22 @@ impl Ranking {
         let Self { matches, positions, shortest, longer, sort_keys, .. } = self;
         let matches = &matches[..];
         let positions = &positions[..];
-        let key = move |order: u32, weight| {
+        let key_of = move |order: u32, weight| {
             let found = &matches[positions[order as usize] as usize];
             SortKey::new(score_of(found, order, weight), order)
         };
         sort_keys.clear();
         let mut at_least = 0;
-        for group in longer.chunk_by(|a, b| a.tokens == b.tokens) {
-            at_least += group.len();
-            if let Some(weight) = weight_of(group[0].tokens, at_least) {
-                sort_keys.extend(group.iter().map(|found| key(found.order, weight)));
+        for equally_long in longer.chunk_by(|a, b| a.tokens == b.tokens) {
+            at_least += equally_long.len();
+            if let Some(weight) = weight_of(equally_long[0].tokens, at_least) {
+                sort_keys.extend(equally_long.iter().map(|found| key_of(found.order, weight)));
             }
         }
-        if let Some(weight) = shortest_weight.filter(|&weight| weight != 0.0) {
-            shortest.append_to(sort_keys, move |order| key(order, weight));
+        if let Some(weight) = shortest_weight
+            && weight != 0.0
+        {
+            shortest.append_to(sort_keys, move |order| key_of(order, weight));
         }
         sort_keys.sort_unstable();
         // A prefix that all replicas hold has the weight 0, so its scores needn't be computed or compared.
@@ -155,19 +157,19 @@ fn order_of(orders: &[u32], slot: u32) -> Option<u32> {
     orders.get(slot as usize).copied().filter(|&order| (order as usize) < orders.len())
 }
 
-/// Adds the matches from position `first` on to a set, as long as they have `shortest_tokens` and a replica order.
+/// Adds the matches from position `start` onwards to a set, as long as they have `shortest_tokens` and a replica order.
 /// Returns the position after them. Not inlined, so that the loop's variables stay in registers.
 #[inline(never)]
 fn add_shortest_matches(
     matches: &[Match],
-    first: usize,
+    start: usize,
     shortest_tokens: i32,
     orders: &[u32],
     positions: &mut [u32],
     set: &mut ReplicaSet,
 ) -> usize {
-    let mut at = first;
-    set.extend(matches[first..].iter().map_while(|found| {
+    let mut at = start;
+    set.extend(matches[start..].iter().map_while(|found| {
         let order = *orders.get(found.slot as usize)?;
         if found.tokens != shortest_tokens {
             return None;

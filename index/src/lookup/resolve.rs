@@ -1,5 +1,5 @@
 //! Decides which input of a request is looked up, and detects requests that can be refused without reading the index.
-//! It only depends on the request and the tenant's settings.
+//! The hashes to look up are the *keys*. They depend only on the request, the tenant's settings and the block size.
 
 use crate::lookup::config::LookupRules;
 use crate::lookup::reason::Gate;
@@ -56,13 +56,18 @@ fn has_valid_chain<B>(request: &LookupRequest<'_, B>) -> bool {
     !request.block_hashes.is_empty() && request.block_hashes.len() == request.block_token_counts.len()
 }
 
+#[inline]
+fn lacks_required_chain<B>(request: &LookupRequest<'_, B>, rules: &LookupRules) -> bool {
+    rules.strategy.require_chain && !has_valid_chain(request)
+}
+
 /// True if the request has any part of a chain, valid or not.
 fn has_chain_fields<B>(request: &LookupRequest<'_, B>) -> bool {
     !request.block_hashes.is_empty() || !request.block_token_counts.is_empty()
 }
 
 /// Input that the keys are taken from.
-enum KeySource<'a> {
+pub(crate) enum KeySource<'a> {
     Chain,
     Hash,
     Tokens(&'a [u32]),
@@ -70,7 +75,7 @@ enum KeySource<'a> {
     Nothing,
 }
 
-fn key_source<'a, B>(request: &LookupRequest<'a, B>, rules: &LookupRules) -> KeySource<'a> {
+pub(crate) fn key_source<'a, B>(request: &LookupRequest<'a, B>, rules: &LookupRules) -> KeySource<'a> {
     if rules.strategy.enable_chain_matching && has_chain_fields(request) {
         return KeySource::Chain;
     }
@@ -87,8 +92,7 @@ fn key_source<'a, B>(request: &LookupRequest<'a, B>, rules: &LookupRules) -> Key
 
 /// True if the keys are taken from the prompt text, which is not tokenized yet.
 pub(crate) fn needs_prompt_tokens<B>(request: &LookupRequest<'_, B>, rules: &LookupRules) -> bool {
-    let is_refused = rules.strategy.require_chain && !has_valid_chain(request);
-    !is_refused && matches!(key_source(request, rules), KeySource::Untokenized)
+    !lacks_required_chain(request, rules) && matches!(key_source(request, rules), KeySource::Untokenized)
 }
 
 /// True if the keys are hashes of the request's tokens, and so depend on a block size.
@@ -98,15 +102,15 @@ pub(crate) fn needs_block_size<B>(request: &LookupRequest<'_, B>, rules: &Lookup
 }
 
 /// Determines the keys to look up, or the gate that refuses the request before the index is read.
-/// `block_size` is the number of tokens of a block, `fingerprints` is a reusable buffer for computed hashes.
+/// `block_size` is the number of tokens of a block. `hash_buffer` receives the hashes that are computed from tokens.
 #[inline(always)]
 pub(crate) fn resolve<'a, B>(
     request: &LookupRequest<'a, B>,
     rules: &LookupRules,
     block_size: u32,
-    fingerprints: &'a mut Vec<[u8; 8]>,
+    hash_buffer: &'a mut Vec<[u8; 8]>,
 ) -> Result<ResolvedKeys<'a, B>, Gate> {
-    if rules.strategy.require_chain && !has_valid_chain(request) {
+    if lacks_required_chain(request, rules) {
         return Err(Gate::ChainRequired);
     }
     let resolved = match key_source(request, rules) {
@@ -114,9 +118,9 @@ pub(crate) fn resolve<'a, B>(
         KeySource::Chain => {
             let counts = request.block_token_counts;
             let keys = LookupKeys::Chain { hashes: request.block_hashes, counts };
-            ResolvedKeys::new(keys, rules, || counts.iter().copied().fold(0, i32::saturating_add))
+            ResolvedKeys::new(keys, rules, || chain_tokens(counts))
         }
-        KeySource::Tokens(tokens) => resolve_tokens(tokens, salt_root(request), rules, block_size, fingerprints)?,
+        KeySource::Tokens(tokens) => resolve_tokens(tokens, salt_root(request), rules, block_size, hash_buffer)?,
         KeySource::Untokenized => return Err(Gate::Untokenized),
         // Chain matching is disabled, and the request has nothing but a chain.
         KeySource::Nothing if has_chain_fields(request) => return Err(Gate::ChainMatchingOff),
@@ -130,32 +134,44 @@ pub(crate) fn resolve<'a, B>(
     Ok(resolved)
 }
 
+/// Number of tokens that a [`LookupKeys::Chain`] covers.
+#[inline]
+pub(crate) fn chain_tokens(counts: &[i32]) -> i32 {
+    counts.iter().copied().fold(0, i32::saturating_add)
+}
+
+/// Number of tokens that a [`LookupKeys::ComputedChain`] covers.
+#[inline]
+pub(crate) fn computed_chain_tokens(blocks: usize, block_tokens: i32) -> i32 {
+    i32::try_from(blocks).unwrap_or(i32::MAX).saturating_mul(block_tokens)
+}
+
 /// Start of the hash chain of the request's tokens, if they have a cache salt.
 pub(crate) fn salt_root<B>(request: &LookupRequest<'_, B>) -> Option<u64> {
     (!request.cache_salt.is_empty()).then(|| fingerprint::salt_root(request.cache_salt))
 }
 
 /// Hashes the full blocks of `tokens`. Without chain matching, only the last hash is used.
-/// Fails if there is no full block, or more than [`limits::MAX_LOOKUP_TOKENS`].
+/// Fails if there is no full block. Too many tokens are refused like a text that is too long to tokenize.
 fn resolve_tokens<'a, B>(
     tokens: &[u32],
     root: Option<u64>,
     rules: &LookupRules,
     block_size: u32,
-    fingerprints: &'a mut Vec<[u8; 8]>,
+    hash_buffer: &'a mut Vec<[u8; 8]>,
 ) -> Result<ResolvedKeys<'a, B>, Gate> {
     if tokens.len() > limits::MAX_LOOKUP_TOKENS {
         return Err(Gate::Untokenized);
     }
     let block_size = block_size.max(1);
-    fingerprints.clear();
+    hash_buffer.clear();
     let hashes = fingerprint::chain_from(root, tokens, block_size as usize).map(fingerprint::to_bytes);
-    fingerprints.extend(hashes);
-    let last = fingerprints.last().ok_or(Gate::NoFullBlock)?;
+    hash_buffer.extend(hashes);
+    let last = hash_buffer.last().ok_or(Gate::NoFullBlock)?;
     let block_tokens = i32::try_from(block_size).unwrap_or(i32::MAX);
-    let covered_tokens = i32::try_from(fingerprints.len()).unwrap_or(i32::MAX).saturating_mul(block_tokens);
+    let covered_tokens = computed_chain_tokens(hash_buffer.len(), block_tokens);
     let keys = if rules.strategy.enable_chain_matching {
-        LookupKeys::ComputedChain { hashes: fingerprints, block_tokens }
+        LookupKeys::ComputedChain { hashes: hash_buffer, block_tokens }
     } else {
         LookupKeys::Exact(last)
     };

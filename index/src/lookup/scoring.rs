@@ -90,7 +90,7 @@ pub(crate) fn recency(now_us: u64, payload_us: u64, max_age_us: u64) -> f32 {
     if max_age_us == 0 { 0.0 } else { Freshness::new(now_us, max_age_us).of(payload_us) }
 }
 
-/// Score of a match. `slo_weight` comes from [`slo_weight`], `power` is the distinguishing power.
+/// Score of a match. `slo_weight` comes from [`slo_weight`], and `power` from [`distinguishing_power`].
 #[inline]
 pub(crate) fn match_score(tokens: i32, freshness: f32, pressure_factor: f32, slo_weight: f32, power: f32) -> f32 {
     sortable(tokens as f32 * freshness * pressure_factor * slo_factor(slo_weight, freshness) * power)

@@ -33,6 +33,8 @@ use std::sync::atomic::Ordering;
 const MIN_RUN_TOKENS: i32 = 1;
 /// Block size for a request that already has hashes.
 const IGNORED_BLOCK_SIZE: u32 = 0;
+/// Pressure factor of a replica without recent stats. It leaves the score unchanged.
+const NEUTRAL_FACTOR: f32 = 1.0;
 
 /// Result of the search.
 enum SearchResult {
@@ -236,6 +238,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
 
         let weights = WeightRule::new(rules, &resolved.keys, names, buffers.ranking);
         self.rank(freshness, names, &weights, slots, buffers.ranking);
+        // A request that is too short gets here only with affinity routing. Otherwise `resolve` has refused it.
         if resolved.is_too_short {
             return SearchResult::Refused(Gate::MinimumPrefixTokens);
         }
@@ -246,7 +249,8 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         }
     }
 
-    /// Returns the result for a scope that exists, but in which nothing matched because of `gate`.
+    /// Returns the result for a scope that exists, but in which nothing matched because of `gate`. Only a lookup of a
+    /// single hash can fall back to TENANT_HOT.
     fn without_match(&self, query: &Query<'_, '_, B>, names: &ResolvedNames, gate: Gate) -> SearchResult {
         let is_too_short = query.resolved.is_too_short;
         let gate = if is_too_short { Gate::MinimumPrefixTokens } else { gate };
@@ -312,15 +316,16 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             let match_freshness = freshness.of_unexpired(found.seen_us);
             scoring::match_score(found.tokens, match_freshness, pressure_factor, slo_weight, weight)
         };
+        let ttl_us = freshness.ttl_us();
         let pressure_factor_of =
-            |order| slots.by_order(order).map_or(1.0, |slot| self.pressure_factor(&slot.replica, freshness.ttl_us()));
+            |order| slots.by_order(order).map_or(NEUTRAL_FACTOR, |slot| self.pressure_factor(&slot.replica, ttl_us));
         let directory = &names.directory;
         let has_stats = directory.reporting_count.get() > 0 || directory.has_live_stats.load(Ordering::Relaxed);
         // Branch outside the loop, so that a ranking without stats never reads the replicas.
         if has_stats {
             ranking.rank(weight_of, move |found, order, weight| score_of(found, pressure_factor_of(order), weight));
         } else {
-            ranking.rank(weight_of, move |found, _, weight| score_of(found, 1.0, weight));
+            ranking.rank(weight_of, move |found, _, weight| score_of(found, NEUTRAL_FACTOR, weight));
         }
     }
 
@@ -330,7 +335,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             Some(latest) if self.now_us.saturating_sub(latest.at_us) < ttl_us => {
                 scoring::pressure_factor(self.config.pressure_weight, latest.pressure)
             }
-            _ => 1.0,
+            _ => NEUTRAL_FACTOR,
         }
     }
 
@@ -352,7 +357,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         accesses
     }
 
-    /// Counts an access for each of the first `depth` blocks.
+    /// Returns one access for each of the first `depth` blocks.
     fn accesses_of(&self, keys: &LookupKeys<'_, B>, replica: &str, depth: usize) -> Option<EntryAccesses> {
         let hashes = match *keys {
             LookupKeys::Chain { hashes, .. } => PackedHashes::pack(hashes.get(..depth)?),
@@ -420,7 +425,8 @@ struct Buffers<'b> {
 }
 
 impl Buffers<'_> {
-    /// Finds all matches and groups them for the ranking.
+    /// Finds all matches and groups them for the ranking. The run of a hybrid model is cut to what its engine can use,
+    /// see [`resume_points`].
     fn find_matches<B: AsRef<[u8]>>(
         &mut self,
         search: &Search<'_, '_, B>,
@@ -451,10 +457,10 @@ impl Buffers<'_> {
 
     /// Groups the runs that have any tokens. The tokens of a run are the saturating sum of its blocks' token counts.
     fn group_runs(&mut self, counts: &[i32], slots: &ReplicaSlots) {
-        let first = counts.first().copied().unwrap_or(0);
+        let first_count = counts.first().copied().unwrap_or(0);
         // Fast path: usually all counts are equal, and then the list equals itself shifted by one.
         if counts.is_empty() || counts[1..] == counts[..counts.len() - 1] {
-            return self.group_runs_of_equal_blocks(first, counts.len(), slots);
+            return self.group_runs_of_equal_blocks(first_count, counts.len(), slots);
         }
         let sums = &mut *self.token_sums;
         sums.clear();

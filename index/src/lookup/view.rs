@@ -27,6 +27,15 @@ use crate::template::{Template, TemplateId};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+/// The epoch of a registration, and the cluster in which it is valid.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct ClusterEpoch {
+    /// Epoch of the registration.
+    pub epoch: u64,
+    /// Id of the cluster that accepted the registration.
+    pub cluster_id: u128,
+}
+
 /// Read access to the index. Cheap to clone, shared between threads, always up to date. Entries are never seen half
 /// written, but a batch may be seen half applied.
 #[derive(Clone)]
@@ -40,7 +49,7 @@ impl View {
         Self { tables, hash_seed }
     }
 
-    /// Answers a lookup at cluster time `now_us`. The caller tokenizes the prompt and watches the timeout.
+    /// Answers a lookup at cluster time `now_us`. The caller tokenizes the prompt and enforces the timeout.
     pub fn lookup<B: AsRef<[u8]>>(
         &self,
         request: &LookupRequest<'_, B>,
@@ -229,10 +238,10 @@ impl View {
     }
 
     /// Epoch and cluster id of a replica's registration.
-    pub fn epoch_and_cluster_id(&self, id: &ReplicaId) -> Option<(u64, u128)> {
+    pub fn epoch_and_cluster_id(&self, id: &ReplicaId) -> Option<ClusterEpoch> {
         let engines = self.tables.engines.load();
         let engine = &engines.get(id)?.engine;
-        Some((engine.epoch, engine.registration.cluster_id))
+        Some(ClusterEpoch { epoch: engine.epoch, cluster_id: engine.registration.cluster_id })
     }
 
     /// Registered engine of a replica.
@@ -245,7 +254,7 @@ impl View {
     /// Returns a warning for the producer if the hash length or block size of an update differs from the engines that
     /// are registered for its tenant, model and hash scheme.
     pub fn contradiction(&self, update: &Update) -> Option<String> {
-        self.tables.engines.load().contradiction(update)
+        self.tables.engines.load().contradiction_warning(update)
     }
 
     /// The engines that operators have added, drained or removed.
@@ -301,7 +310,7 @@ impl View {
         self.tables.settings.load().policies.clone()
     }
 
-    /// Figures that the writer published after the last log entry.
+    /// Status that the writer published after the last log entry.
     pub fn status(&self) -> IndexStatus {
         **self.tables.status.load()
     }

@@ -81,7 +81,7 @@ impl<'n> PageBuilder<'n> {
     /// The slab and the names show the same state, so every name exists. An entry without a name would be skipped, and
     /// the snapshot would fail its digest check.
     pub(crate) fn push_entries(&mut self, slab: &SlabImage, span: &Span, range: PositionRange) {
-        let Some(replica_number) = self.names.replica_number(slab.partition, span.slot) else { return };
+        let Some(replica_number) = self.names.replica_number(slab.partition_number, span.slot) else { return };
         for position in range.iter() {
             self.push_entry(replica_number, slab, span, position);
         }
@@ -89,7 +89,7 @@ impl<'n> PageBuilder<'n> {
 
     fn push_entry(&mut self, replica_number: u32, slab: &SlabImage, span: &Span, position: u32) {
         let Some(replica) = self.replica_index(replica_number) else { return };
-        let Some(partition) = self.partition_index(slab.partition) else { return };
+        let Some(partition) = self.partition_index(slab.partition_number) else { return };
         let run = EntryRun {
             replica,
             partition,

@@ -18,15 +18,15 @@ const EXTENT_PAGES: u32 = 4;
 const EXTENT_GRANULES: u32 = PAGE_GRANULES * EXTENT_PAGES;
 /// Pages of a chunk.
 const CHUNK_PAGES: u32 = CHUNK_GRANULES / PAGE_GRANULES;
-/// Try to return memory to the system each time this many pages have been freed.
+/// Try to release memory each time this many pages have been freed.
 const RELEASE_INTERVAL_PAGES: u32 = 512;
-/// Shortest run of free pages that is returned to the system.
+/// Shortest run of free pages that is released.
 const MIN_RELEASED_PAGES: u32 = 32;
-/// The lowest free pages are reused next, so this many (4 MiB) are never returned.
+/// The lowest free pages are reused next, so this many (4 MiB) are never released.
 const KEPT_PAGES: u32 = 1_024;
-/// A chunk with this many free pages stops using a huge page, so that its free pages can be returned.
+/// A chunk with this many free pages stops using a huge page, so that its free pages can be released.
 const MOSTLY_FREE_PAGES: u32 = CHUNK_PAGES / 4 * 3;
-/// A chunk with fewer free pages uses a huge page again. No memory is returned while the average chunk has fewer.
+/// A chunk with fewer free pages uses a huge page again. No memory is released while the average chunk has fewer.
 const MOSTLY_USED_PAGES: u32 = CHUNK_PAGES / 8;
 /// Chunks that one call of `release` looks at.
 const CHUNKS_PER_RELEASE: usize = 16;
@@ -55,13 +55,18 @@ struct Extent {
 
 impl Extent {
     fn new(class: usize) -> Self {
-        let pieces = EXTENT_GRANULES / SIZE_CLASSES[class];
+        let pieces = Self::capacity(class);
         // Set the lowest `pieces` bits.
         let free = std::array::from_fn(|at| match pieces.saturating_sub(at as u32 * u64::BITS) {
             u64::BITS.. => u64::MAX,
             left => (1 << left) - 1,
         });
         Self { class, used: 0, free }
+    }
+
+    /// Number of pieces in an extent of this size class.
+    fn capacity(class: usize) -> u32 {
+        EXTENT_GRANULES / SIZE_CLASSES[class]
     }
 
     /// Allocates the lowest free piece.
@@ -100,7 +105,7 @@ pub(crate) struct Allocator {
     /// Extents with free pieces, by size class. The lowest one is used first.
     partly_free: [BTreeSet<u32>; SIZE_CLASSES.len()],
     /// Index into [`SIZE_CLASSES`], by the requested number of granules.
-    classes: [u8; MAX_CLASS_GRANULES as usize + 1],
+    class_by_granules: [u8; MAX_CLASS_GRANULES as usize + 1],
     used_granules: u64,
     /// Free pages of all chunks.
     free_pages: u32,
@@ -119,7 +124,7 @@ impl Allocator {
             extents: Vec::new(),
             partly_free: Default::default(),
             // The cast is lossless: there are 28 size classes.
-            classes: std::array::from_fn(|granules| class(granules) as u8),
+            class_by_granules: std::array::from_fn(|granules| class(granules) as u8),
             used_granules: 0,
             free_pages: 0,
             freed_since_release: 0,
@@ -137,7 +142,7 @@ impl Allocator {
 
     /// Returns the size class, or `None` for an allocation of whole pages.
     fn class(&self, granules: u32) -> Option<usize> {
-        self.classes.get(granules as usize).map(|&class| usize::from(class))
+        self.class_by_granules.get(granules as usize).map(|&class| usize::from(class))
     }
 
     /// Granules in use.
@@ -157,8 +162,8 @@ impl Allocator {
         Some(first)
     }
 
-    /// Frees an allocation. `granules` is the number that was passed to [`Allocator::allocate`].
-    pub(crate) fn free(&mut self, memory: &Memory, first: u32, granules: u32) {
+    /// Frees an allocation. Its size must be the size that was passed to [`Allocator::allocate`].
+    pub(crate) fn free(&mut self, memory: &Memory, Allocation { first, granules }: Allocation) {
         let granules = granules.max(1);
         self.used_granules -= u64::from(self.rounded(granules));
         match self.class(granules) {
@@ -171,7 +176,7 @@ impl Allocator {
         }
     }
 
-    /// Returns long runs of free pages to the system, if at least an eighth of all pages is free.
+    /// Releases long runs of free pages, if at least an eighth of all pages is free.
     fn release(&mut self, memory: &Memory) {
         let kept_end = self.end_of_kept_pages();
         for _ in 0..CHUNKS_PER_RELEASE.min(self.chunks.len()) {
@@ -224,11 +229,10 @@ impl Allocator {
         };
         let extent = self.extents.get_mut(extent_number as usize)?.as_deref_mut()?;
         let piece = extent.take_piece()?;
-        let size = SIZE_CLASSES[class];
-        if extent.used == EXTENT_GRANULES / size {
+        if extent.used == Extent::capacity(class) {
             self.partly_free[class].remove(&extent_number);
         }
-        Some(extent_number * EXTENT_GRANULES + piece * size)
+        Some(extent_number * EXTENT_GRANULES + piece * SIZE_CLASSES[class])
     }
 
     fn new_extent(&mut self, memory: &Memory, class: usize) -> Option<u32> {
@@ -370,10 +374,10 @@ mod tests {
                 let at = rng.below(held.len() as u64) as usize;
                 let (first, granules) = held.iter().nth(at).map(|(&first, &granules)| (first, granules)).unwrap();
                 held.remove(&first);
-                allocator.free(&memory, first, granules);
+                allocator.free(&memory, Allocation { first, granules });
             }
         }
-        held.into_iter().for_each(|(first, granules)| allocator.free(&memory, first, granules));
+        held.into_iter().for_each(|(first, granules)| allocator.free(&memory, Allocation { first, granules }));
         assert_eq!(allocator.used_granules(), 0, "all granules are freed");
         let total_pages = allocator.chunks.len() as u32 * CHUNK_PAGES;
         assert_eq!(allocator.free_pages, total_pages - 1, "only page 0 is reserved");
@@ -395,7 +399,7 @@ mod tests {
             (0..total_extents).map(|_| allocator.allocate(&memory, EXTENT_GRANULES).unwrap()).collect();
         assert_eq!(uses_small_pages(&allocator), [false, false]);
         while held.len() > first_chunk_extents {
-            allocator.free(&memory, held.pop().unwrap(), EXTENT_GRANULES);
+            allocator.free(&memory, Allocation { first: held.pop().unwrap(), granules: EXTENT_GRANULES });
         }
         assert_eq!(uses_small_pages(&allocator), [false, true], "the full chunk keeps its huge page");
         while held.len() < total_extents - (MOSTLY_USED_PAGES / EXTENT_PAGES) as usize {

@@ -28,10 +28,10 @@ use std::ops::Range;
 const SPANS_BEFORE_PREFETCH: usize = 24;
 /// [`ChainProbe::deepest`] prefetches table buckets this many hashes in advance.
 const PREFETCH_DISTANCE: usize = 8;
-/// Cache lines in each part of a request's hashes that is prefetched at once.
-const LINES_PER_PART: usize = 8;
-/// Number of leading parts that are prefetched.
-const PREFETCHED_PARTS: usize = 4;
+/// Cache lines in each batch of a request's hashes that is prefetched at once.
+const LINES_PER_BATCH: usize = 8;
+/// Number of leading batches that are prefetched.
+const PREFETCHED_BATCHES: usize = 4;
 
 /// Selects the entries that a lookup may match, by the ids of their domain and partition and by their age.
 #[derive(Copy, Clone)]
@@ -150,7 +150,7 @@ impl ChainProbe {
         table.find(memory, table_hash, |at| {
             Slab::prefetch(memory, at, hash_bytes);
             let slab = Slab::at(memory, at.granule);
-            if slab.partition() != self.partition {
+            if slab.partition_id() != self.partition {
                 return false;
             }
             slab.prefetch_spans();
@@ -159,7 +159,7 @@ impl ChainProbe {
             if let Some(next_hash) = hashes.get(left_in_slab as usize) {
                 self.prefetch(shared, next_hash.as_ref());
             }
-            let len = slab.matching(at.position, hashes, |hash| hash.as_ref());
+            let len = slab.count_matching(at.position, hashes, |hash| hash.as_ref());
             found = Some(SlabHit { slab, start: at.position, len });
             len > 0
         })?;
@@ -274,7 +274,7 @@ impl ChainProbe {
 
     /// Moves the match of each replica to its last block in the segment. `by_slot` has one element for each slot.
     fn deepen(&self, spans: &[SpanWords], segment: Segment, by_slot: &mut Vec<Match>) {
-        for range in spans.iter().map(span::read_range) {
+        for range in spans.iter().map(span::read_held_range) {
             let end = range.end.min(segment.end);
             if range.seen_us < self.oldest_us || end <= range.start.max(segment.start) {
                 continue;
@@ -350,11 +350,11 @@ fn start_runs_of(
 ) -> usize {
     let capacity = matches.len();
     let (before, unused) = matches.split_at_mut(run_count);
-    let mut no_match = Match::VACANT;
-    let mut last = before.last_mut().unwrap_or(&mut no_match);
+    let mut before_first = Match::VACANT;
+    let mut last = before.last_mut().unwrap_or(&mut before_first);
     let mut unused = unused.iter_mut();
     for words in spans {
-        let range = span::read_range(words);
+        let range = span::read_held_range(words);
         if range.seen_us < oldest_us || range.end <= segment.start {
             continue;
         }
@@ -392,7 +392,7 @@ fn extend_runs_of<'f>(
     let mut reaches_end = false;
     let mut rest = matches;
     for words in spans {
-        let range = span::read_range(words);
+        let range = span::read_held_range(words);
         if range.seen_us < oldest_us || range.end <= segment.start || range.start >= segment.end {
             continue;
         }
@@ -422,18 +422,18 @@ pub(crate) fn prefetch_first_hashes<B>(hashes: &[B]) {
 /// sooner.
 #[inline]
 pub(crate) fn prefetch_later_hashes<B>(hashes: &[B]) {
-    prefetch_hashes(hashes, 1..PREFETCHED_PARTS);
+    prefetch_hashes(hashes, 1..PREFETCHED_BATCHES);
 }
 
-/// Prefetches the given parts of a list of hashes, see [`LINES_PER_PART`].
+/// Prefetches the given batches of a list of hashes, see [`LINES_PER_BATCH`].
 #[inline]
-fn prefetch_hashes<B>(hashes: &[B], parts: Range<usize>) {
-    let part_len = (LINES_PER_PART * memory::LINE_BYTES).div_ceil(size_of::<B>().max(1));
-    let last_start = hashes.len().saturating_sub(part_len);
+fn prefetch_hashes<B>(hashes: &[B], batches: Range<usize>) {
+    let batch_len = (LINES_PER_BATCH * memory::LINE_BYTES).div_ceil(size_of::<B>().max(1));
+    let last_start = hashes.len().saturating_sub(batch_len);
     // The end of a short list is prefetched repeatedly, which costs less than a branch.
-    for part in parts {
-        if let Some(first) = hashes.get((part * part_len).min(last_start)) {
-            memory::prefetch::<LINES_PER_PART, B>(first);
+    for batch in batches {
+        if let Some(first) = hashes.get((batch * batch_len).min(last_start)) {
+            memory::prefetch::<LINES_PER_BATCH, B>(first);
         }
     }
 }
@@ -444,8 +444,8 @@ pub(crate) fn partitions_with_hash(shared: &SharedStore, domain: u64, hash: &[u8
     let mut found = Vec::new();
     table.for_each_candidate(memory, table.hash(domain, hash), |at| {
         let slab = Slab::at(memory, at.granule);
-        if slab.holds(at.position, hash) {
-            found.push(slab.partition());
+        if slab.has_hash_at(at.position, hash) {
+            found.push(slab.partition_id());
         }
     });
     found
@@ -453,13 +453,13 @@ pub(crate) fn partitions_with_hash(shared: &SharedStore, domain: u64, hash: &[u8
 
 /// Calls `each` with every span and the id of its partition. Includes the spans of cleared replicas.
 pub(crate) fn for_each_span(shared: &SharedStore, mut each: impl FnMut(u64, Span)) {
-    for shard in 0..shared.table.shards() {
+    for shard in 0..shared.table.shard_count() {
         shared.table.scan(&shared.memory, shard, |at| {
             // Every slab has exactly one position 0, so each slab is visited once.
             if at.position == 0 {
                 let slab = Slab::at(&shared.memory, at.granule);
                 for span in slab.spans().iter().map(span::read) {
-                    each(slab.partition(), span);
+                    each(slab.partition_id(), span);
                 }
             }
         });

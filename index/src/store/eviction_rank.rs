@@ -18,8 +18,8 @@ pub(crate) struct RankedEntry {
     pub(crate) rank: EvictionRank,
     pub(crate) hash: BlockHash,
     pub(crate) position: u32,
-    /// Lowest position of its span. [`Store::prefixes_by_falling_rank`] ignores spans, and sets it to `position`.
-    pub(crate) span_start: u32,
+    /// True if the entry was ranked as the end of a span that has further entries.
+    pub(crate) span_has_more: bool,
 }
 
 /// A replica, identified by the id of its domain and its slot in that domain.
@@ -93,7 +93,7 @@ impl Store {
         })?;
         let position = span.last_position();
         let hash = BlockHash::new(&slab.hash(position));
-        Some(RankedEntry { rank: rank(&span), hash, position, span_start: span.start })
+        Some(RankedEntry { rank: rank(&span), hash, position, span_has_more: span.start < position })
     }
 
     /// Returns the next entries to evict from a replica in one slab, as ascending ranges: the entry at `next`, and the
@@ -157,7 +157,7 @@ impl Store {
             let Some(NewestEntry { seen_us, tokens }) = newest else { continue };
             let hash = BlockHash::new(&slab.hash(position));
             let rank = EvictionRank { accesses: 0, seen_us, tokens: Reverse(tokens) };
-            prefixes.push(RankedEntry { rank, hash, position, span_start: position });
+            prefixes.push(RankedEntry { rank, hash, position, span_has_more: false });
         }
         prefixes.sort_unstable_by(|a, b| by_rank_then_hash(a.rank, b.rank, || a.hash.cmp(&b.hash)).reverse());
         prefixes

@@ -2,7 +2,8 @@
 //! block, or else start a new slab. The blocks of a chain are therefore adjacent even if they are reported one by one.
 //!
 //! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
-//! [`crate::store`]. A *key* is a block hash in a partition; the table finds it by its 64-bit *table hash*.
+//! [`crate::store`]. A *key* is a block hash in a partition; the table finds it by its 64-bit *table hash*. The
+//! *width* of a hash is its length in bytes. A *pre-image* is a slab as it was when the current snapshot began.
 
 use crate::digest::EntryDigester;
 use crate::store::memory::OutOfMemory;
@@ -10,7 +11,7 @@ use crate::store::positions::{PositionRange, SlabPosition};
 use crate::store::slab::{self, Shape, Slab};
 use crate::store::span_list::{Block, EntryAttributes, cut_into_spans, join, push_keeping_accesses};
 use crate::store::table::{KeyLocation, SharedStore};
-use crate::store::{SlabEdit, SlabRecord, Store};
+use crate::store::{SlabEdit, SlabRecord, Store, is_key_at};
 use std::sync::Arc;
 
 /// Owner of the entries to write: partition and replica.
@@ -105,7 +106,7 @@ impl Store {
             start = self.find(owner.domain, owner.partition, first_hash)?;
         }
         // `find` has matched the first block, so the insertion always advances.
-        let count = self.slab(start.slab)?.matching(start.position, blocks, |(hash, _)| hash).max(1);
+        let count = self.slab(start.slab)?.count_matching(start.position, blocks, |(hash, _)| hash).max(1);
         let blocks = blocks.get(..count as usize)?;
         let range = PositionRange::new(start.position, start.position + count);
         if insertion.on_older == OnOlderEntry::Stop
@@ -206,10 +207,7 @@ impl Store {
         seen.insert(0, table_hashes);
         for index in 1..table_hashes.len() {
             let (block_hash, _) = blocks[index];
-            let is_match = |at: KeyLocation| {
-                let slab = Slab::at(memory, at.granule);
-                slab.partition() == owner.partition && slab.holds(at.position, block_hash)
-            };
+            let is_match = |at: KeyLocation| is_key_at(memory, at, owner.partition, block_hash);
             let is_repeated = !seen.insert(index, table_hashes);
             if is_repeated || table.find(memory, table_hashes[index], is_match).is_some() {
                 table_hashes.truncate(index);
@@ -226,7 +224,8 @@ impl Store {
         }
         // Grow by at least a half, so that a chain that grows block by block is rarely copied.
         let min_capacity = (shape.used * 3 / 2).min(slab::max_positions(shape.width));
-        let granule = self.allocate_slab(shape.number, slab.partition(), shape.width, positions.max(min_capacity))?;
+        let granule =
+            self.allocate_slab(shape.number, slab.partition_id(), shape.width, positions.max(min_capacity))?;
         let shared = Arc::clone(&self.shared);
         let new = Slab::at(&shared.memory, granule);
         new.copy_hashes_from(slab, 0);
@@ -277,29 +276,29 @@ impl Store {
     }
 }
 
-/// Slots of [`SeenHashes`]: twice as many as a slab has positions, so the set is never full.
-const SEEN_SLOTS: usize = 512;
+/// Cells of [`SeenHashes`]: twice as many as a slab has positions, so the set is never full.
+const SEEN_CELLS: usize = 512;
 
-/// An open-addressed set of table hashes on the stack, which detects repeated blocks. A slot holds an index into the
+/// An open-addressed set of table hashes on the stack, which detects repeated blocks. A cell holds an index into the
 /// caller's list of hashes.
-struct SeenHashes([Option<u8>; SEEN_SLOTS]);
+struct SeenHashes([Option<u8>; SEEN_CELLS]);
 
 impl SeenHashes {
     fn new() -> Self {
-        Self([None; SEEN_SLOTS])
+        Self([None; SEEN_CELLS])
     }
 
     /// Adds `hashes[index]`. Returns false if an equal hash was added before. `index` must be below 255.
     fn insert(&mut self, index: usize, hashes: &[u64]) -> bool {
         let hash = hashes[index];
-        let mut slot = hash as usize % SEEN_SLOTS;
-        while let Some(earlier) = self.0[slot] {
+        let mut cell = hash as usize % SEEN_CELLS;
+        while let Some(earlier) = self.0[cell] {
             if hashes[usize::from(earlier)] == hash {
                 return false;
             }
-            slot = (slot + 1) % SEEN_SLOTS;
+            cell = (cell + 1) % SEEN_CELLS;
         }
-        self.0[slot] = Some(index as u8);
+        self.0[cell] = Some(index as u8);
         true
     }
 }

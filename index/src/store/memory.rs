@@ -68,16 +68,16 @@ impl Memory {
             return None;
         }
         // SAFETY: `CHUNK_LAYOUT` has a size above 0.
-        let block = unsafe { alloc(CHUNK_LAYOUT) };
-        if block.is_null() {
+        let buffer = unsafe { alloc(CHUNK_LAYOUT) };
+        if buffer.is_null() {
             return None;
         }
-        // SAFETY: the block has 2 * `CHUNK_BYTES` bytes, so the offset is within it. The result has the block's
+        // SAFETY: the buffer has 2 * `CHUNK_BYTES` bytes, so the offset is within it. The result has the buffer's
         // alignment of `CHUNK_BYTES`, which is enough for `AtomicU64`.
-        let words = unsafe { block.add(CHUNK_BYTES) }.cast::<AtomicU64>();
+        let words = unsafe { buffer.add(CHUNK_BYTES) }.cast::<AtomicU64>();
         // Must come before the first write: pages that exist already stay small ones.
         advise(words, CHUNK_BYTES, Advice::HugePages);
-        // SAFETY: the second half of the block has room for `CHUNK_WORDS` words, is aligned for them (see above), and
+        // SAFETY: the second half of the buffer has room for `CHUNK_WORDS` words, is aligned for them (see above), and
         // no other thread knows the pointer yet.
         unsafe { words.write_bytes(0, CHUNK_WORDS) };
         // The zeroed bytes are initialised `AtomicU64`s, which have the representation of a `u64`. This establishes
@@ -85,15 +85,16 @@ impl Memory {
         match chunk_pointer.compare_exchange(ptr::null_mut(), words, Ordering::Release, Ordering::Relaxed) {
             Ok(_) => Some(chunk * CHUNK_GRANULES),
             Err(_) => {
-                // SAFETY: `block` was allocated above with this layout, and no pointer to it was published.
-                unsafe { dealloc(block, CHUNK_LAYOUT) };
+                // SAFETY: `buffer` was allocated above with this layout, and no pointer to it was published.
+                unsafe { dealloc(buffer, CHUNK_LAYOUT) };
                 None
             }
         }
     }
 
+    /// Returns the first word of the chunk that contains `granule`, if the chunk exists.
     #[inline]
-    fn chunk(&self, granule: u32) -> Option<ptr::NonNull<AtomicU64>> {
+    fn chunk_start(&self, granule: u32) -> Option<ptr::NonNull<AtomicU64>> {
         let chunk_pointer = self.chunks.get((granule / CHUNK_GRANULES) as usize)?;
         ptr::NonNull::new(chunk_pointer.load(Ordering::Acquire))
     }
@@ -101,7 +102,7 @@ impl Memory {
     /// Words of a granule; zeroes if it is outside of all chunks.
     #[inline]
     pub(crate) fn line(&self, granule: u32) -> &Line {
-        match self.chunk(granule) {
+        match self.chunk_start(granule) {
             Some(words) => {
                 let offset = (granule % CHUNK_GRANULES) as usize * GRANULE_WORDS;
                 // SAFETY: a chunk is a whole number of granules, so the `GRANULE_WORDS` words from `offset` are
@@ -117,7 +118,7 @@ impl Memory {
     /// chunks.
     #[inline]
     pub(crate) fn words(&self, granule: u32, first: usize, count: usize) -> &[AtomicU64] {
-        match self.chunk(granule) {
+        match self.chunk_start(granule) {
             Some(words) => {
                 let offset = ((granule % CHUNK_GRANULES) as usize * GRANULE_WORDS + first) % CHUNK_WORDS;
                 let count = count.min(CHUNK_WORDS - offset);
@@ -281,7 +282,7 @@ mod tests {
         memory.disable_huge_pages(0);
         memory.enable_huge_pages(0);
         memory.disable_huge_pages(9);
-        assert_eq!(memory.line(64)[0].load(Ordering::Relaxed), 9);
+        assert_eq!(memory.line(64)[0].load(Ordering::Relaxed), 9, "changing the page size keeps the content");
         memory.release(65, 10);
         assert_eq!(memory.line(128)[0].load(Ordering::Relaxed), 8, "parts of pages are not released");
     }
@@ -302,8 +303,8 @@ mod tests {
                 let mut seen = 0;
                 while seen < 3 {
                     let now = memory.line(1)[0].load(Ordering::Acquire);
-                    assert!(now >= seen);
-                    assert!(memory.line(1)[1].load(Ordering::Relaxed) >= now);
+                    assert!(now >= seen, "the counter fell from {seen} to {now}");
+                    assert!(memory.line(1)[1].load(Ordering::Relaxed) >= now, "the earlier store is visible");
                     seen = now;
                     std::hint::spin_loop();
                 }

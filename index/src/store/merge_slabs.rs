@@ -94,7 +94,7 @@ impl Store {
 
     /// True if `blocks` begins with all hashes of `part`.
     fn is_prefix_of(&self, part: &SingleSpanSlab, blocks: &[Block<'_>]) -> bool {
-        Slab::at(&self.shared.memory, part.granule).matching(0, blocks, |(hash, _)| hash) == part.used
+        Slab::at(&self.shared.memory, part.granule).count_matching(0, blocks, |(hash, _)| hash) == part.used
     }
 
     fn slab_ending_at(&self, owner: &OwnerIds, tail: ChainTail) -> Option<SingleSpanSlab> {

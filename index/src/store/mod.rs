@@ -13,7 +13,7 @@
 //!         +--------+--------+--------+--------+--------+--------+
 //!
 //! spans            [--------- replica A, seen at 12:00 ---------]    positions 0..5
-//!                  [- replica B, seen at 12:05 -]                    positions 0..3
+//!                  [ replica B, seen at 12:05 ]                      positions 0..3
 //! ```
 //!
 //! - A **chain** is the sequence of blocks of one prompt.
@@ -233,18 +233,14 @@ impl Store {
     /// Finds a key: its slab and position.
     pub(crate) fn find(&self, domain: u64, partition: u64, hash: &[u8]) -> Option<SlabPosition> {
         let SharedStore { memory, table, .. } = &*self.shared;
-        let is_match = |at: table::KeyLocation| {
-            let slab = Slab::at(memory, at.granule);
-            slab.partition() == partition && slab.holds(at.position, hash)
-        };
-        let at = table.find(memory, table.hash(domain, hash), is_match)?;
+        let at = table.find(memory, table.hash(domain, hash), |at| is_key_at(memory, at, partition, hash))?;
         Some(SlabPosition { slab: Slab::at(memory, at.granule).number(), position: at.position })
     }
 
     /// True if the slab has this hash at the position.
     #[inline]
     pub(crate) fn is_at(&self, slab_number: u32, position: u32, hash: &[u8]) -> bool {
-        self.slab(slab_number).is_some_and(|slab| slab.holds(position, hash))
+        self.slab(slab_number).is_some_and(|slab| slab.has_hash_at(position, hash))
     }
 
     /// Finds a hash in every partition of a domain, and adds slab and position of each to `found`.
@@ -253,7 +249,7 @@ impl Store {
         table.for_each_candidate(memory, table.hash(domain, hash), |at| {
             let slab = Slab::at(memory, at.granule);
             let slab_number = slab.number();
-            if slab.holds(at.position, hash) && self.is_in_domain(slab_number, domain) {
+            if slab.has_hash_at(at.position, hash) && self.is_in_domain(slab_number, domain) {
                 found.push(SlabPosition { slab: slab_number, position: at.position });
             }
         });
@@ -345,7 +341,7 @@ impl Store {
         {
             self.retired_memory.pop_front();
             self.retired_granules -= u64::from(allocation.granules);
-            self.allocator.free(&self.shared.memory, allocation.first, allocation.granules);
+            self.allocator.free(&self.shared.memory, allocation);
         }
     }
 
@@ -371,6 +367,13 @@ impl Store {
             self.retire(buckets);
         }
     }
+}
+
+/// True if the key at `at` is `hash` in `partition`.
+#[inline]
+fn is_key_at(memory: &memory::Memory, at: table::KeyLocation, partition: u64, hash: &[u8]) -> bool {
+    let slab = Slab::at(memory, at.granule);
+    slab.partition_id() == partition && slab.has_hash_at(at.position, hash)
 }
 
 /// Sorts ranges, and joins those that overlap or touch.

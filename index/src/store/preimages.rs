@@ -17,8 +17,7 @@ const EXTRA_WORDS: usize = 65_536;
 /// Copy of a slab's content.
 #[derive(Clone, Debug)]
 pub(crate) struct SlabImage {
-    /// Number of the partition.
-    pub(crate) partition: u32,
+    pub(crate) partition_number: u32,
     /// Length of each hash in bytes.
     width: usize,
     /// All hashes, concatenated.
@@ -27,13 +26,14 @@ pub(crate) struct SlabImage {
 }
 
 impl SlabImage {
-    pub(super) fn of(partition: u32, slab: &Slab<'_>, spans: impl Iterator<Item = Span>) -> Self {
+    pub(super) fn of(partition_number: u32, slab: &Slab<'_>, spans: impl Iterator<Item = Span>) -> Self {
         let shape = slab.shape();
         let mut bytes = Vec::with_capacity((shape.used * shape.width) as usize);
         for position in 0..shape.used {
             bytes.extend_from_slice(&slab.hash(position));
         }
-        Self { partition, width: shape.width as usize, bytes, spans: spans.filter(|span| span.len() > 0).collect() }
+        let spans = spans.filter(|span| span.len() > 0).collect();
+        Self { partition_number, width: shape.width as usize, bytes, spans }
     }
 
     /// Hash at a position, which one of the `spans` must cover.
@@ -88,9 +88,9 @@ impl Preimages {
         }
     }
 
-    /// Copies a slab before `entries` of its entries change, if the snapshot still needs it. `copy` returns `None` if
+    /// Copies a slab before `changing` of its entries change, if the snapshot still needs it. `copy` returns `None` if
     /// the slab number is free.
-    pub(super) fn save(&mut self, slab_number: u32, entries: usize, copy: impl FnOnce() -> Option<SlabImage>) {
+    pub(super) fn save(&mut self, slab_number: u32, changing: usize, copy: impl FnOnce() -> Option<SlabImage>) {
         if !self.unread.contains(&slab_number) || self.has_overflowed {
             return;
         }
@@ -101,7 +101,7 @@ impl Preimages {
         });
         // The same entries may change repeatedly, so the count is capped at the entries that the slab had.
         let original_entries = preimage.image.as_ref().map_or(0, SlabImage::entry_count);
-        let newly_changed = entries.min(original_entries.saturating_sub(preimage.changed_entries));
+        let newly_changed = changing.min(original_entries.saturating_sub(preimage.changed_entries));
         preimage.changed_entries += newly_changed;
         self.changed_entries += newly_changed;
         let max_words = self.limit.saturating_mul(WORDS_PER_ENTRY).saturating_add(EXTRA_WORDS);

@@ -99,6 +99,7 @@ impl SpanArray {
 }
 
 /// Words that a hash of `width` bytes takes.
+#[inline]
 pub(crate) fn words_per_hash(width: u32) -> usize {
     (width as usize).div_ceil(size_of::<u64>())
 }
@@ -148,9 +149,9 @@ impl<'m> Slab<'m> {
     }
 
     /// Writes the header of a newly allocated slab without spans.
-    pub(super) fn init(&self, partition: u64, shape: Shape) {
+    pub(super) fn init(&self, partition_id: u64, shape: Shape) {
         self.header[SPANS_WORD].store(SpanArray::EMPTY.encode(), Ordering::Relaxed);
-        self.header[PARTITION_WORD].store(partition, Ordering::Relaxed);
+        self.header[PARTITION_WORD].store(partition_id, Ordering::Relaxed);
         self.header[SHAPE_WORD].store(shape.encode(), Ordering::Relaxed);
     }
 
@@ -160,7 +161,7 @@ impl<'m> Slab<'m> {
     }
 
     #[inline]
-    pub(crate) fn partition(&self) -> u64 {
+    pub(crate) fn partition_id(&self) -> u64 {
         self.header[PARTITION_WORD].load(Ordering::Relaxed)
     }
 
@@ -168,7 +169,7 @@ impl<'m> Slab<'m> {
         self.shape().number
     }
 
-    /// Returns the address by which the table refers to a position.
+    /// Returns the location by which the table refers to a position.
     pub(super) fn location(&self, position: u32) -> KeyLocation {
         KeyLocation { granule: self.granule, position }
     }
@@ -179,7 +180,7 @@ impl<'m> Slab<'m> {
         Allocation { first: self.granule, granules: granules(shape.capacity, shape.width) }
     }
 
-    /// True if replicas hold less than a third of the positions. `held` is the number that they hold.
+    /// True if the `held` positions, which have entries, are less than a third of the used positions.
     pub(super) fn is_sparse(&self, held: u32) -> bool {
         held * 3 < self.shape().used
     }
@@ -232,7 +233,7 @@ impl<'m> Slab<'m> {
     #[inline]
     pub(crate) fn prefetch(memory: &Memory, at: KeyLocation, width: usize) {
         memory.prefetch(at.granule);
-        let first = HASHES_START + at.position as usize * width.div_ceil(size_of::<u64>());
+        let first = HASHES_START + at.position as usize * words_per_hash(width as u32);
         memory.prefetch_lines::<PREFETCH_LINES>(at.granule + (first / GRANULE_WORDS) as u32);
     }
 
@@ -283,7 +284,7 @@ impl<'m> Slab<'m> {
 
     /// True if the slab has this hash at the position.
     #[inline]
-    pub(crate) fn holds(&self, position: u32, hash: &[u8]) -> bool {
+    pub(crate) fn has_hash_at(&self, position: u32, hash: &[u8]) -> bool {
         let shape = self.shape();
         position < shape.used
             && shape.width as usize == hash.len()
@@ -292,7 +293,7 @@ impl<'m> Slab<'m> {
 
     /// Number of leading `items` whose hashes equal the slab's hashes from a position on.
     #[inline]
-    pub(crate) fn matching<T>(&self, position: u32, items: &[T], hash_of: impl Fn(&T) -> &[u8]) -> u32 {
+    pub(crate) fn count_matching<T>(&self, position: u32, items: &[T], hash_of: impl Fn(&T) -> &[u8]) -> u32 {
         let shape = self.shape();
         let count = shape.used.saturating_sub(position).min(u32::try_from(items.len()).unwrap_or(u32::MAX));
         let words = self.hash_words(position, count, shape.width);
@@ -316,7 +317,7 @@ impl<'m> Slab<'m> {
 /// Hashes that are compared without a branch between them.
 const STRIDE: usize = 8;
 
-/// Implements [`Slab::matching`] for hashes of `N` whole words. Compares a [`STRIDE`] of hashes at a time until
+/// Implements [`Slab::count_matching`] for hashes of `N` whole words. Compares a [`STRIDE`] of hashes at a time until
 /// a stride differs, and the rest one by one.
 #[inline]
 fn matching_words<const N: usize, T>(words: &[AtomicU64], items: &[T], hash_of: impl Fn(&T) -> &[u8]) -> usize {
@@ -391,7 +392,7 @@ mod tests {
             }
             for (a, b) in [(0, 1), (1, 0), (0, 2), (2, 1), (2, 2)] {
                 let bytes = |at: u32| &hashes[at as usize][..width as usize];
-                assert_eq!(slab.cmp_hashes(a, b), bytes(a).cmp(bytes(b)), "{width}: {a} {b}");
+                assert_eq!(slab.cmp_hashes(a, b), bytes(a).cmp(bytes(b)), "width {width}, positions {a} and {b}");
             }
         }
     }
@@ -400,11 +401,11 @@ mod tests {
     fn every_hash_width_fits_into_a_slab() {
         for width in 1..=MAX_HASH_BYTES as u32 {
             let limit = max_positions(width);
-            assert!((31..=255).contains(&limit), "{width}: {limit}");
+            assert!((31..=255).contains(&limit), "width {width}, limit {limit}");
             for positions in 1..=limit {
                 let granules = granules(positions, width);
-                assert!(granules <= MAX_GRANULES, "{width}: {positions}");
-                assert!(capacity(granules, width) >= positions, "{width}: {positions}");
+                assert!(granules <= MAX_GRANULES, "width {width}, {positions} positions");
+                assert!(capacity(granules, width) >= positions, "width {width}, {positions} positions");
             }
         }
     }

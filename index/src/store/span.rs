@@ -130,15 +130,15 @@ impl Span {
 
     #[inline]
     fn decode(words: [u64; SPAN_WORDS]) -> Self {
-        let [seen_us, range_word, tokens, tier_word] = words;
+        let [seen_us, range_word, tokens, tier_and_accesses] = words;
         let PositionRange { start, end } = positions_of(range_word);
         Self {
             slot: slot_of(range_word),
             start,
             end,
             seen_us,
-            tier: (tier_word >> 32) as i32,
-            accesses: tier_word as u32,
+            tier: (tier_and_accesses >> 32) as i32,
+            accesses: tier_and_accesses as u32,
             base: (tokens >> 32) as i32,
             step: tokens as i32,
         }
@@ -186,7 +186,7 @@ pub(crate) struct HeldRange {
 
 /// Reads the part of a span that chain matching needs.
 #[inline]
-pub(crate) fn read_range<W: AtomicWord>(words: &[W; SPAN_WORDS]) -> HeldRange {
+pub(crate) fn read_held_range<W: AtomicWord>(words: &[W; SPAN_WORDS]) -> HeldRange {
     let Span { slot, start, end, seen_us, tier, .. } = Span::decode(read_changing_words(words));
     HeldRange { slot, start, end, seen_us, tier }
 }
@@ -197,11 +197,11 @@ fn read_changing_words<W: AtomicWord>(words: &[W; SPAN_WORDS]) -> [u64; SPAN_WOR
     loop {
         let range_word = words[RANGE].load(Ordering::Acquire);
         let seen_us = words[SEEN].load(Ordering::Acquire);
-        let tier_word = words[TIER_AND_ACCESSES].load(Ordering::Relaxed);
+        let tier_and_accesses = words[TIER_AND_ACCESSES].load(Ordering::Relaxed);
         // If `seen_us` was stored after a change of the range, then the acquire load above makes that change visible
         // here.
         if words[RANGE].load(Ordering::Relaxed) == range_word {
-            return [seen_us, range_word, 0, tier_word];
+            return [seen_us, range_word, 0, tier_and_accesses];
         }
     }
 }
@@ -263,9 +263,8 @@ pub(crate) fn reported_tier(coldness: u32) -> i32 {
 mod tests {
     use super::*;
 
-    #[test]
-    fn encodes_a_span_and_changes_single_words() {
-        let span = Span {
+    fn extreme_span() -> Span {
+        Span {
             slot: (1 << REPLICA_SLOT_BITS) - 1,
             start: 3,
             end: 255,
@@ -274,16 +273,26 @@ mod tests {
             accesses: u32::MAX,
             base: -40,
             step: 16,
-        };
+        }
+    }
+
+    #[test]
+    fn a_span_round_trips() {
+        let span = extreme_span();
         let words: [AtomicU64; 4] = std::array::from_fn(|_| AtomicU64::new(0));
         write(&words, &span);
         assert_eq!(read(&words), span);
         assert_eq!(slot(&words), span.slot);
         let Span { slot, start, end, seen_us, tier, .. } = span;
-        assert_eq!(read_range(&words), HeldRange { slot, start, end, seen_us, tier });
+        assert_eq!(read_held_range(&words), HeldRange { slot, start, end, seen_us, tier });
         assert_eq!(span.tokens(3), 8);
         assert_eq!(span.len(), 252);
+    }
 
+    #[test]
+    fn only_single_words_change_in_place() {
+        let span = extreme_span();
+        let words = span.encode().map(AtomicU64::new);
         let shortened = span.with_range(3, 9);
         let extended = span.with_range(0, 9);
         let refreshed = Span { seen_us: 1, ..extended };

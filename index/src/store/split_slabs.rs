@@ -79,7 +79,7 @@ impl Store {
         }
 
         let width = old.shape().width;
-        let granule = self.allocate_slab(slab_number, old.partition(), width, kept.len())?;
+        let granule = self.allocate_slab(slab_number, old.partition_id(), width, kept.len())?;
         let shared = Arc::clone(&self.shared);
         let new = Slab::at(&shared.memory, granule);
         let old_positions = old_range.iter().filter(|&position| kept.contains(position));

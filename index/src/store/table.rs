@@ -105,7 +105,7 @@ impl Shard {
         (u64::from(self.granule) << BUCKET_BITS) | u64::from(self.buckets)
     }
 
-    fn slots(&self) -> u64 {
+    fn slot_count(&self) -> u64 {
         u64::from(self.buckets) * BUCKET_SLOTS as u64
     }
 
@@ -114,11 +114,11 @@ impl Shard {
     }
 
     fn is_overloaded(&self, keys: u32) -> bool {
-        u64::from(keys) * 100 > self.slots() * MAX_LOAD_PERCENT
+        u64::from(keys) * 100 > self.slot_count() * MAX_LOAD_PERCENT
     }
 
     fn is_underloaded(&self, keys: u32) -> bool {
-        self.buckets > SMALL_SHARD_BUCKETS && u64::from(keys) * 100 < self.slots() * MIN_LOAD_PERCENT
+        self.buckets > SMALL_SHARD_BUCKETS && u64::from(keys) * 100 < self.slot_count() * MIN_LOAD_PERCENT
     }
 
     fn home_bucket(&self, tag: u64) -> u32 {
@@ -232,8 +232,7 @@ impl Table {
         self.shards.iter().map(|word| u64::from(Shard::decode(word.load(Ordering::Relaxed)).buckets)).sum()
     }
 
-    /// Number of shards.
-    pub(crate) fn shards(&self) -> usize {
+    pub(crate) fn shard_count(&self) -> usize {
         self.shards.len()
     }
 }
@@ -306,10 +305,9 @@ impl TableWriter {
         let shard = table.shard(hash);
         let count = self.keys_per_shard[shard_number] + 1;
         if shard.is_overloaded(count) {
-            // Grow by a quarter.
-            let buckets = shard.buckets * 5 / 4 + 1;
-            let has_grown = resize_shard(shared, allocator, shard_number, buckets, &mut self.replaced).is_ok();
-            if !has_grown && u64::from(count) >= shard.slots() {
+            let a_quarter_more = shard.buckets * 5 / 4 + 1;
+            let has_grown = self.resize_shard(shared, allocator, shard_number, a_quarter_more).is_ok();
+            if !has_grown && u64::from(count) >= shard.slot_count() {
                 return Err(OutOfMemory);
             }
         }
@@ -326,7 +324,7 @@ impl TableWriter {
         let shard = table.shard(hash);
         let word = encode_slot(location, tag(hash));
         let Some(FoundSlot { bucket, slot }) = find_slot(memory, shard, word) else {
-            debug_assert!(false, "a key isn't at its address");
+            debug_assert!(false, "a key isn't at its location");
             return;
         };
         slot.store(EMPTY_SLOT, Ordering::Release);
@@ -339,7 +337,7 @@ impl TableWriter {
             self.replaced.push(shard.allocation());
         } else if shard.is_underloaded(count) {
             // Without memory, the shard keeps its size.
-            _ = resize_shard(shared, allocator, shard_number, count / KEYS_PER_SHRUNK_BUCKET + 1, &mut self.replaced);
+            _ = self.resize_shard(shared, allocator, shard_number, count / KEYS_PER_SHRUNK_BUCKET + 1);
         }
     }
 
@@ -350,8 +348,40 @@ impl TableWriter {
         let tag = tag(hash);
         match find_slot(memory, shard, encode_slot(old, tag)) {
             Some(found) => found.slot.store(encode_slot(new, tag), Ordering::Release),
-            None => debug_assert!(false, "a key isn't at its address"),
+            None => debug_assert!(false, "a key isn't at its location"),
         }
+    }
+
+    /// Moves a shard to at least `buckets` buckets, and adds its old buckets to `replaced`.
+    fn resize_shard(
+        &mut self,
+        shared: &SharedStore,
+        allocator: &mut Allocator,
+        shard_number: usize,
+        buckets: u32,
+    ) -> Result<(), OutOfMemory> {
+        let SharedStore { table, memory, .. } = shared;
+        let word = table.shards[shard_number].load(Ordering::Relaxed);
+        let old = Shard::decode(word);
+        let buckets = allocator.rounded(buckets);
+        let granule = allocator.allocate(memory, buckets).ok_or(OutOfMemory)?;
+        let new = Shard { granule, buckets };
+        for bucket in 0..buckets {
+            for word in new.bucket(memory, bucket) {
+                word.store(0, Ordering::Relaxed);
+            }
+        }
+        for bucket in 0..old.buckets {
+            let slots = old.bucket(memory, bucket)[..BUCKET_SLOTS].iter().map(|word| word.load(Ordering::Relaxed));
+            for word in slots.filter(|&word| word != EMPTY_SLOT) {
+                store_slot(memory, new, word);
+            }
+        }
+        table.shards[shard_number].store(new.encode(), Ordering::Release);
+        if old.buckets > 0 {
+            self.replaced.push(old.allocation());
+        }
+        Ok(())
     }
 }
 
@@ -360,14 +390,19 @@ struct FoundSlot<'m> {
     slot: &'m AtomicU64,
 }
 
-/// Finds a slot by its value.
+/// Returns the first slot of a bucket that contains `word`. Only the writer may call it.
+#[inline]
+fn find_in_bucket(bucket: &Line, word: u64) -> Option<&AtomicU64> {
+    bucket[..BUCKET_SLOTS].iter().find(|slot| slot.load(Ordering::Relaxed) == word)
+}
+
+/// Returns the slot of a shard that contains `word`.
 fn find_slot(memory: &Memory, shard: Shard, word: u64) -> Option<FoundSlot<'_>> {
     let tag = word & TAG_MASK;
     let mut bucket = shard.home_bucket(tag);
     for _ in 0..shard.buckets {
         let line = shard.bucket(memory, bucket);
-        let found = line[..BUCKET_SLOTS].iter().find(|slot| slot.load(Ordering::Relaxed) == word);
-        if let Some(slot) = found {
+        if let Some(slot) = find_in_bucket(line, word) {
             return Some(FoundSlot { bucket, slot });
         }
         if overflow_count(line[OVERFLOW_WORD].load(Ordering::Relaxed), tag) == 0 {
@@ -392,14 +427,12 @@ fn change_overflow(memory: &Memory, shard: Shard, tag: u64, bucket: u32, add_or_
     }
 }
 
-/// Stores a value in the first free slot from its home bucket on. The shard must have one.
+/// Stores `word` in the first free slot from its home bucket on. The shard must have one.
 fn store_slot(memory: &Memory, shard: Shard, word: u64) {
     let tag = word & TAG_MASK;
     let mut bucket = shard.home_bucket(tag);
     for _ in 0..shard.buckets {
-        let free =
-            shard.bucket(memory, bucket)[..BUCKET_SLOTS].iter().find(|slot| slot.load(Ordering::Relaxed) == EMPTY_SLOT);
-        if let Some(free) = free {
+        if let Some(free) = find_in_bucket(shard.bucket(memory, bucket), EMPTY_SLOT) {
             // The overflow counts come first: otherwise a reader could stop its search before this slot.
             change_overflow(memory, shard, tag, bucket, u64::wrapping_add);
             free.store(word, Ordering::Release);
@@ -408,38 +441,6 @@ fn store_slot(memory: &Memory, shard: Shard, word: u64) {
         bucket = shard.next_bucket(bucket);
     }
     debug_assert!(false, "a shard is full");
-}
-
-/// Moves a shard to at least `buckets` buckets, and adds its old buckets to `replaced`.
-fn resize_shard(
-    shared: &SharedStore,
-    allocator: &mut Allocator,
-    shard_number: usize,
-    buckets: u32,
-    replaced: &mut Vec<Allocation>,
-) -> Result<(), OutOfMemory> {
-    let SharedStore { table, memory, .. } = shared;
-    let word = table.shards[shard_number].load(Ordering::Relaxed);
-    let old = Shard::decode(word);
-    let buckets = allocator.rounded(buckets);
-    let granule = allocator.allocate(memory, buckets).ok_or(OutOfMemory)?;
-    let new = Shard { granule, buckets };
-    for bucket in 0..buckets {
-        for word in new.bucket(memory, bucket) {
-            word.store(0, Ordering::Relaxed);
-        }
-    }
-    for bucket in 0..old.buckets {
-        let slots = old.bucket(memory, bucket)[..BUCKET_SLOTS].iter().map(|word| word.load(Ordering::Relaxed));
-        for word in slots.filter(|&word| word != EMPTY_SLOT) {
-            store_slot(memory, new, word);
-        }
-    }
-    table.shards[shard_number].store(new.encode(), Ordering::Release);
-    if old.buckets > 0 {
-        replaced.push(old.allocation());
-    }
-    Ok(())
 }
 
 /// Part of the store that readers use.
@@ -475,7 +476,7 @@ mod tests {
                 None if is_growing => {
                     let location =
                         KeyLocation { granule: 1 + rng.below(1 << 27) as u32, position: rng.below(256) as u32 };
-                    assert!(keys.insert(&shared, &mut allocator, hash, location).is_ok());
+                    assert!(keys.insert(&shared, &mut allocator, hash, location).is_ok(), "step {step}");
                     held.insert(hash, location);
                 }
                 Some(location) if rng.one_in(3) || !is_growing => {
@@ -490,14 +491,16 @@ mod tests {
                 None => {}
             }
             while let Some(buckets) = keys.pop_replaced_buckets() {
-                allocator.free(&shared.memory, buckets.first, buckets.granules);
+                allocator.free(&shared.memory, buckets);
             }
             let found = shared.table.find(&shared.memory, hash, |at| held.get(&hash) == Some(&at));
             assert_eq!(found, held.get(&hash).copied());
             assert_eq!(keys.key_count(), held.len() as u64);
         }
         let mut seen = 0;
-        (0..shared.table.shards()).for_each(|shard| shared.table.scan(&shared.memory, shard, |_| seen += 1));
+        for shard in 0..shared.table.shard_count() {
+            shared.table.scan(&shared.memory, shard, |_| seen += 1);
+        }
         assert_eq!(seen, held.len());
     }
 

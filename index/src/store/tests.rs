@@ -144,7 +144,7 @@ impl StoreTest {
         }
         let sum = |of: fn(&SlabEdit) -> u32| edits.iter().map(of).sum::<u32>();
         assert_eq!((sum(|e| e.added), sum(|e| e.prefixes_added), sum(|e| e.removed)), (added, prefixes_added, 0));
-        self.digest = edits.iter().fold(self.digest, |all, edit| all.wrapping_add(edit.digest));
+        self.digest = edits.iter().fold(self.digest, |all, edit| all.wrapping_add(edit.digest_change));
     }
 
     fn some_key(&mut self) -> Option<Key> {
@@ -173,7 +173,7 @@ impl StoreTest {
                     entry.accesses += 2;
                 }
             }
-            self.digest = self.digest.wrapping_add(edit.digest);
+            self.digest = self.digest.wrapping_add(edit.digest_change);
             return;
         }
         let edit = self.store.remove(number, slot, &[PositionRange::new(position, end)], Some(&mut digest)).unwrap();
@@ -192,7 +192,7 @@ impl StoreTest {
             (edit.removed, edit.prefixes_removed, edit.added, edit.prefixes_added),
             (removed, prefixes_removed, 0, 0)
         );
-        self.digest = self.digest.wrapping_add(edit.digest);
+        self.digest = self.digest.wrapping_add(edit.digest_change);
     }
 
     fn check_state(&self) {
@@ -289,7 +289,7 @@ fn merges_slabs_of_chains_reported_block_by_block() {
         let mut edits = Vec::new();
         let attributes = EntryAttributes { seen_us, tier: 1, accesses: 0 };
         store.insert(&mut insertion(owner, attributes, &mut digest, &mut edits), &blocks);
-        sum = edits.iter().fold(sum, |sum, edit| sum.wrapping_add(edit.digest));
+        sum = edits.iter().fold(sum, |sum, edit| sum.wrapping_add(edit.digest_change));
         held = edits.iter().fold(held, |held, edit| held + edit.added - edit.removed);
         sum
     };
@@ -322,7 +322,7 @@ fn merges_slabs_of_chains_reported_block_by_block() {
         let attributes = EntryAttributes { seen_us: 200, tier: 1, accesses: 0 };
         let mut digest = EntryDigester::new(&[0; 16], &[1; 16]);
         fresh.insert(&mut insertion(owner, attributes, &mut digest, &mut edits), &blocks);
-        edits.iter().fold(sum, |sum, edit| sum.wrapping_add(edit.digest))
+        edits.iter().fold(sum, |sum, edit| sum.wrapping_add(edit.digest_change))
     });
     assert_eq!(last, whole, "digest differs from that of chains reported as a whole");
 }

@@ -43,13 +43,13 @@ pub(crate) struct SlabEdit {
     /// Number of keys that lost their last entry.
     pub(crate) prefixes_removed: u32,
     /// Change of the digest of the replica's entries.
-    pub(crate) digest: u128,
+    pub(crate) digest_change: u128,
     /// Oldest last-seen time of the replica in the slab before the change, if it had entries there.
-    pub(crate) oldest_us: Option<u64>,
+    pub(crate) prior_oldest_us: Option<u64>,
     /// Newest last-seen time of the replica in the slab before the change.
-    pub(crate) newest_us: Option<u64>,
+    pub(crate) prior_newest_us: Option<u64>,
     /// Number of the replica's slabs that were merged into this one before the change.
-    pub(crate) merged: u32,
+    pub(crate) merged_slabs: u32,
     /// True if anything changed.
     pub(crate) changed: bool,
     /// Number of the slab's spans, of all replicas, if the change has increased it.
@@ -159,9 +159,9 @@ impl Store {
         digester: Option<&mut EntryDigester>,
     ) -> Option<SlabEdit> {
         let &SpanChange { range, old, new, .. } = change;
-        let oldest_us = old.iter().map(|span| span.seen_us).min();
-        let newest_us = old.iter().map(|span| span.seen_us).max();
-        let mut edit = SlabEdit { slab: slab_number, oldest_us, newest_us, ..SlabEdit::default() };
+        let prior_oldest_us = old.iter().map(|span| span.seen_us).min();
+        let prior_newest_us = old.iter().map(|span| span.seen_us).max();
+        let mut edit = SlabEdit { slab: slab_number, prior_oldest_us, prior_newest_us, ..SlabEdit::default() };
         if old == new {
             return Some(edit);
         }
@@ -174,9 +174,11 @@ impl Store {
 
         change.count_into(&mut edit, spans);
         edit.changed = true;
-        edit.merged = std::mem::take(&mut self.merged_slabs);
+        edit.merged_slabs = std::mem::take(&mut self.merged_slabs);
         if let Some(digester) = digester {
-            edit.digest = sum_digests(slab, new, range, digester).wrapping_sub(sum_digests(slab, old, range, digester));
+            let new_digest = sum_digests(slab, new, range, digester);
+            let old_digest = sum_digests(slab, old, range, digester);
+            edit.digest_change = new_digest.wrapping_sub(old_digest);
         }
 
         let record = self.record(slab_number)?;
@@ -240,7 +242,7 @@ impl Store {
         slab.publish_used(used);
         let published = self.publish_spans(slab, 0..0, spans);
         if published.is_err() {
-            self.allocator.free(&self.shared.memory, slab.granule, slab.allocation().granules);
+            self.allocator.free(&self.shared.memory, slab.allocation());
         }
         published
     }
@@ -302,8 +304,8 @@ impl Store {
         let shared = Arc::clone(&self.shared);
         let SharedStore { memory, table, .. } = &*shared;
         self.table_hashes.clear();
-        for hash in HashList::of_slab(slab, &[PositionRange::new(0, shape.used)]).iter() {
-            let hash = table.hash(domain, hash);
+        for block_hash in HashList::of_slab(slab, &[PositionRange::new(0, shape.used)]).iter() {
+            let hash = table.hash(domain, block_hash);
             table.prefetch(memory, hash);
             self.table_hashes.push(hash);
         }
@@ -359,8 +361,8 @@ impl Store {
         let Some(preimages) = &mut self.preimages else { return };
         let Some(record) = self.slabs.get(slab_number) else { return };
         let spans = current_spans(self.pending.get(slab_number), slab);
-        preimages
-            .save(slab_number, 0, || Some(SlabImage::of(record.partition_number, slab, spans.iter().map(span::read))));
+        let copy = || Some(SlabImage::of(record.partition_number, slab, spans.iter().map(span::read)));
+        preimages.save(slab_number, 0, copy);
     }
 }
 
@@ -395,7 +397,7 @@ fn push_with_added_accesses(span: &Span, range: PositionRange, count: u32, new: 
 
 /// Granules of a span array.
 pub(super) fn array_granules(spans: usize) -> u32 {
-    // Can't overflow: a slab has at most one span per replica slot and position.
+    // Never saturates: a slab has at most one span per replica slot and position.
     u32::try_from((spans * SPAN_WORDS).div_ceil(GRANULE_WORDS)).unwrap_or(u32::MAX)
 }
 

@@ -23,6 +23,7 @@ pub(crate) struct WorkLimit<'i> {
     is_interrupted: &'i dyn Fn() -> bool,
     spans_left: usize,
     spans_until_check: usize,
+    /// Detects a repeated block, whose spans would otherwise be read again.
     matched: MatchedRanges,
 }
 
@@ -51,17 +52,17 @@ impl<'i> WorkLimit<'i> {
         self.spans_left > 0 && !(self.is_interrupted)()
     }
 
-    /// Records that the chain continues with `count` positions of a slab. Returns how many of them precede the first
-    /// position that was already matched, since a repeated hash ends a match.
+    /// Records that the chain continues with `count` positions of the slab at the address `granule`. Returns how many
+    /// of them precede the first position that was already matched, since a repeated hash ends a match.
     #[inline]
-    pub(crate) fn match_until_repeat(&mut self, slab: u32, position: u32, count: u32) -> u32 {
-        self.matched.add(slab, position, count)
+    pub(crate) fn match_until_repeat(&mut self, granule: u32, position: u32, count: u32) -> u32 {
+        self.matched.add(granule, position, count)
     }
 }
 
 #[derive(Copy, Clone, Default)]
 struct MatchedRange {
-    slab: u32,
+    granule: u32,
     range: PositionRange,
 }
 
@@ -71,35 +72,35 @@ struct MatchedRanges {
     /// The first ranges, of which `inline_len` are in use.
     inline: [MatchedRange; INLINE_RANGES],
     inline_len: usize,
-    /// The positions of all further ranges, by slab.
+    /// The positions of all further ranges, by the address of their slab.
     overflow: BTreeMap<u32, PositionSet>,
 }
 
 impl MatchedRanges {
     /// See [`WorkLimit::match_until_repeat`].
     #[inline]
-    fn add(&mut self, slab: u32, position: u32, count: u32) -> u32 {
+    fn add(&mut self, granule: u32, position: u32, count: u32) -> u32 {
         let wanted = PositionRange::new(position, position + count);
         let mut end = wanted.end;
         for earlier in self.inline.iter().take(self.inline_len) {
-            if earlier.slab == slab && earlier.range.overlaps(wanted) {
+            if earlier.granule == granule && earlier.range.overlaps(wanted) {
                 end = end.min(earlier.range.start.max(position));
             }
         }
         let range = PositionRange::new(position, end);
         match self.inline.get_mut(self.inline_len) {
             Some(free) => {
-                *free = MatchedRange { slab, range };
+                *free = MatchedRange { granule, range };
                 self.inline_len += 1;
                 range.len()
             }
-            None => self.add_to_overflow(slab, range),
+            None => self.add_to_overflow(granule, range),
         }
     }
 
     #[cold]
-    fn add_to_overflow(&mut self, slab: u32, wanted: PositionRange) -> u32 {
-        let matched = self.overflow.entry(slab).or_default();
+    fn add_to_overflow(&mut self, granule: u32, wanted: PositionRange) -> u32 {
+        let matched = self.overflow.entry(granule).or_default();
         let first_repeat = wanted.iter().find(|&position| matched.contains(position));
         let range = PositionRange::new(wanted.start, first_repeat.unwrap_or(wanted.end));
         *matched = matched.union(PositionSet::of_range(range));
@@ -115,8 +116,8 @@ mod tests {
     fn finds_repeated_positions_inline_and_in_the_overflow() {
         for fillers in [0, INLINE_RANGES as u32] {
             let mut ranges = MatchedRanges::default();
-            for slab in 0..fillers {
-                assert_eq!(ranges.add(1_000 + slab, 0, 1), 1);
+            for granule in 0..fillers {
+                assert_eq!(ranges.add(1_000 + granule, 0, 1), 1);
             }
             assert_eq!(ranges.add(7, 10, 5), 5);
             assert_eq!(ranges.add(7, 15, 3), 3);

@@ -221,8 +221,8 @@ async fn tls_handshake(tcp: TcpStream, tls: &PortTls, slot: &ConnectionSlot) -> 
     let mut speaks_tls = false;
     let handshake = async {
         speaks_tls = begins_with_tls(&tcp).await?;
-        let accept_config = (tls.server)();
-        accept_tls(tcp, accept_config, slot).await
+        let config = (tls.accept_config)();
+        accept_tls(tcp, config, slot).await
     };
     let result = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
         Ok(result) => result.map_err(|source| OpenError::Handshake { client, source }),
@@ -297,13 +297,13 @@ mod tests {
         let mut accepted = incoming(listener, None, limiter)?;
         let long = 4 << 20;
         let short = 1 << 10;
-        for (is_exhausted, bytes) in [(true, long), (true, short), (false, long)] {
-            let is_read = !is_exhausted || bytes == short;
+        for (is_exhausted, bytes, expected) in [(true, long, "closed"), (true, short, "read"), (false, long, "read")] {
             IS_EXHAUSTED.store(is_exhausted, Ordering::Relaxed);
             let mut sender = client(addr).await?;
             tokio::spawn(async move { sender.write_all(&vec![0; bytes]).await });
             let received = tokio::io::copy(&mut next(&mut accepted).await, &mut tokio::io::sink()).await;
-            assert_eq!(received.is_ok(), is_read, "{bytes} bytes, exhausted: {is_exhausted}");
+            let outcome = if received.is_ok() { "read" } else { "closed" };
+            assert_eq!(outcome, expected, "{bytes} bytes, exhausted: {is_exhausted}");
         }
         Ok(())
     }
@@ -312,8 +312,8 @@ mod tests {
     async fn balances_connections_over_runtimes() -> io::Result<()> {
         let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
         let addr = listener.local_addr()?;
-        let here = [Handle::current(), Handle::current()];
-        let mut streams = incoming_balanced(listener, None, ConnectionLimiter::new(8), &here)?;
+        let runtimes = [Handle::current(), Handle::current()];
+        let mut streams = incoming_balanced(listener, None, ConnectionLimiter::new(8), &runtimes)?;
         let mut second = streams.pop().expect("two streams");
         let mut first = streams.pop().expect("two streams");
         let mut clients = Vec::new();

@@ -1,4 +1,6 @@
 //! An accepted connection. Its reads and writes enforce the limits of its port.
+//!
+//! A port at its limit may *evict* a connection, which must then close to make room for a new one.
 
 use super::{HANDSHAKE_TIMEOUT, Socket};
 use crate::connection_limit::{ConnectionPermit, ConnectionSlot};
@@ -91,20 +93,19 @@ pub fn remote_addr(extensions: &Extensions) -> Option<SocketAddr> {
 /// Counts a connection on its port and its runtime until it is dropped.
 pub(super) struct ConnectionGuard {
     pub(super) permit: ConnectionPermit,
-    /// Number of open connections of the serving runtime.
-    on_runtime: Arc<AtomicUsize>,
+    runtime_open_count: Arc<AtomicUsize>,
 }
 
 impl ConnectionGuard {
-    pub(super) fn new(permit: ConnectionPermit, on_runtime: &Arc<AtomicUsize>) -> Self {
-        on_runtime.fetch_add(1, Ordering::Relaxed);
-        Self { permit, on_runtime: on_runtime.clone() }
+    pub(super) fn new(permit: ConnectionPermit, runtime_open_count: &Arc<AtomicUsize>) -> Self {
+        runtime_open_count.fetch_add(1, Ordering::Relaxed);
+        Self { permit, runtime_open_count: runtime_open_count.clone() }
     }
 }
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.on_runtime.fetch_sub(1, Ordering::Relaxed);
+        self.runtime_open_count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -159,13 +160,13 @@ impl AsyncWrite for Connection {
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        let written = Pin::new(&mut this.socket).poll_flush(context);
-        this.unless_evicted(context, written)
+        let flushed = Pin::new(&mut this.socket).poll_flush(context);
+        this.unless_evicted(context, flushed)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        let written = Pin::new(&mut this.socket).poll_shutdown(context);
-        this.unless_evicted(context, written)
+        let shut_down = Pin::new(&mut this.socket).poll_shutdown(context);
+        this.unless_evicted(context, shut_down)
     }
 }

@@ -144,7 +144,7 @@ pub fn hex(bytes: &[u8]) -> String {
 }
 
 /// Converts an `f32` to the shortest JSON number that rounds to it: 0.1 rather than 0.10000000149011612.
-pub fn number(value: f32) -> f64 {
+pub fn shortest_f64(value: f32) -> f64 {
     match value.to_string().parse::<f64>() {
         Ok(short) if short as f32 == value => short,
         _ => f64::from(value),

@@ -43,9 +43,9 @@ struct PendingRequest {
 }
 
 impl PendingRequest {
-    fn new(rpc: &AppendEntriesRequest<TypeConfig>, timeout: Duration) -> Self {
-        let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
-        Self { prev: rpc.prev_log_id, last, has_entries: !rpc.entries.is_empty(), timeout }
+    fn new(request: &AppendEntriesRequest<TypeConfig>, timeout: Duration) -> Self {
+        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+        Self { prev: request.prev_log_id, last, has_entries: !request.entries.is_empty(), timeout }
     }
 }
 
@@ -105,7 +105,8 @@ where
         let answers = stream::unfold(Some(self), |session| async {
             let mut session = session?;
             let answer = session.next_answer().await?;
-            let continues = matches!(answer, Ok(Ok(_))) && !session.is_finished();
+            let is_success = matches!(answer, Ok(Ok(_)));
+            let continues = is_success && !session.is_finished();
             Some((answer, continues.then_some(session)))
         });
         answers.boxed()
@@ -132,8 +133,8 @@ where
                 biased;
                 received = self.answers.message() => return Some(self.handle_answer(received)),
                 request = next_request, if may_send => match request {
-                    Some(rpc) => {
-                        if let Err(error) = self.send(&rpc) {
+                    Some(request) => {
+                        if let Err(error) = self.send(&request) {
                             return Some(Err(error));
                         }
                     }
@@ -147,16 +148,16 @@ where
         None
     }
 
-    fn send(&mut self, rpc: &AppendEntriesRequest<TypeConfig>) -> Result<(), RPCError<TypeConfig>> {
+    fn send(&mut self, request: &AppendEntriesRequest<TypeConfig>) -> Result<(), RPCError<TypeConfig>> {
         let Some(Sending { to_peer, .. }) = &self.sending else { return Ok(()) };
-        let message = append_to_wire(&self.link.network.me, self.link.target, rpc)?;
+        let message = append_to_wire(&self.link.network.me, self.link.target, request)?;
         let timeout = self.link.append_timeout(&message);
         // Fails if the connection is closed; then the answers contain the error.
         _ = to_peer.try_send(message);
         if self.pending.is_empty() {
             self.waiting_since = Instant::now();
         }
-        self.pending.push_back(PendingRequest::new(rpc, timeout));
+        self.pending.push_back(PendingRequest::new(request, timeout));
         Ok(())
     }
 

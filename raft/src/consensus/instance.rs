@@ -85,8 +85,8 @@ impl RaftInstance {
         }
         let guard = std::mem::take(&mut *self.guard.lock());
         let released = async {
-            // `cancel` is idempotent, and returns true while any task of the instance holds the index.
-            while guard.cancel() {
+            guard.cancel();
+            while !guard.is_released() {
                 tokio::time::sleep(STOP_POLL).await;
             }
         };

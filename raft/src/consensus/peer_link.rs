@@ -59,9 +59,12 @@ pub(crate) struct PeerLink {
 }
 
 impl PeerLink {
+    fn addr(&self) -> String {
+        self.network.dialer.addr(&self.node.name, &self.node.addr)
+    }
+
     pub(crate) fn client(&self, purpose: Purpose) -> Result<NodeClient<Channel>, Unreachable<TypeConfig>> {
-        let addr = self.network.dialer.addr(&self.node.name, &self.node.addr);
-        self.network.dialer.node_client(&addr, purpose).map_err(|e| Unreachable::new(&AnyError::error(e)))
+        self.network.dialer.node_client(&self.addr(), purpose).map_err(|e| Unreachable::new(&AnyError::error(e)))
     }
 
     /// The `header` field of a request, which protobuf makes optional. Always `Some`.
@@ -112,8 +115,7 @@ impl PeerLink {
         let why = describe_error(status);
         if failure == FailureKind::Refused {
             // The connection may lead to another node by now, so the next call connects again.
-            let addr = self.network.dialer.addr(&self.node.name, &self.node.addr);
-            self.network.dialer.forget(&addr);
+            self.network.dialer.forget(&self.addr());
         }
         self.record_failure(call_name, failure, &why);
         self.call_error(call_name, why)

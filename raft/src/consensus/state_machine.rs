@@ -130,22 +130,18 @@ enum Attempt {
     TooManyChanges,
 }
 
-/// Writes a snapshot while log entries are applied.
-pub(crate) struct SnapshotBuilder {
-    machine: StateMachine,
-    /// The snapshot that was begun for the first attempt. Later attempts begin their own.
-    first_point: Option<io::Result<SnapshotPoint>>,
-}
+impl StateMachine {
+    /// Fails if the Raft instance has stopped.
+    fn check_running(&self) -> io::Result<()> {
+        if self.state.instance.is_cancelled() { Err(instance_stopped()) } else { Ok(()) }
+    }
 
-impl SnapshotBuilder {
     /// Writes the index as it was at `point`, slice by slice. Blocking.
-    fn try_write(machine: &StateMachine, point: &SnapshotPoint) -> io::Result<Attempt> {
-        let mut writer = machine.snapshots.begin().map_err(io::Error::other)?;
+    fn try_write_snapshot(&self, point: &SnapshotPoint) -> io::Result<Attempt> {
+        let mut writer = self.snapshots.begin().map_err(io::Error::other)?;
         loop {
-            if machine.state.instance.is_cancelled() {
-                return Err(instance_stopped());
-            }
-            let slice = match machine.state.next_slice(point, SLICE_ENTRIES) {
+            self.check_running()?;
+            let slice = match self.state.next_slice(point, SLICE_ENTRIES) {
                 Ok(slice) => slice,
                 Err(SliceError::TooManyChanges) => return Ok(Attempt::TooManyChanges),
                 Err(error) => return Err(io::Error::other(error)),
@@ -158,15 +154,22 @@ impl SnapshotBuilder {
                 break;
             }
         }
-        let manifest = snapshot_codec::manifest(machine.cluster_id, point, writer.records())?;
+        let manifest = snapshot_codec::manifest(self.cluster_id, point, writer.records())?;
         snapshot_codec::publish(writer, manifest).map(Attempt::Written)
     }
 
-    /// Waits, unless the Raft instance ends.
+    /// Sleeps, and fails as soon as the Raft instance stops.
     async fn pause(&self, pause: Duration) -> io::Result<()> {
-        let instance = &self.machine.state.instance;
+        let instance = &self.state.instance;
         instance.run_until_cancelled(tokio::time::sleep(pause)).await.ok_or_else(instance_stopped)
     }
+}
+
+/// Writes a snapshot while log entries are applied.
+pub(crate) struct SnapshotBuilder {
+    machine: StateMachine,
+    /// The snapshot that was begun for the first attempt. Later attempts begin their own.
+    first_point: Option<io::Result<SnapshotPoint>>,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
@@ -181,11 +184,9 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             };
             let machine = self.machine.clone();
             let point_for_task = point.clone();
-            let attempt = blocking(move || Self::try_write(&machine, &point_for_task)).await;
+            let attempt = blocking(move || machine.try_write_snapshot(&point_for_task)).await;
             self.machine.state.end_snapshot(&point).await;
-            if self.machine.state.instance.is_cancelled() {
-                return Err(instance_stopped());
-            }
+            self.machine.check_running()?;
             match attempt {
                 Ok(Attempt::Written(snapshot)) => {
                     tracing::info!(index = point.at.map(|pos| pos.index), bytes = snapshot.bytes(), "wrote a snapshot");
@@ -194,12 +195,12 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                 Ok(Attempt::TooManyChanges) => {
                     preimage_entries = preimage_entries.saturating_mul(2);
                     tracing::warn!(preimage_entries, "too many entries changed during a snapshot; starting again");
-                    self.pause(RESTART_PAUSE).await?;
+                    self.machine.pause(RESTART_PAUSE).await?;
                 }
                 // The log is intact, so the node can continue. It just can't purge the log until a snapshot succeeds.
                 Err(error) => {
                     tracing::error!(%error, "could not write a snapshot; retrying");
-                    self.pause(PAUSE_AFTER_ERROR).await?;
+                    self.machine.pause(PAUSE_AFTER_ERROR).await?;
                 }
             }
         }

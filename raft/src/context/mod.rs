@@ -149,7 +149,7 @@ impl Context {
 
     /// Why there is no Raft instance.
     pub(crate) fn no_raft_reason(&self) -> String {
-        // A node that hasn't joined a cluster has no instance anyway, so a temporary disk problem isn't the cause.
+        // Raft starts only once the node has joined a cluster. Until then, blame the disk only if it failed for good.
         let has_joined = self.identity.get().is_some();
         let may_be_due_to_disk = has_joined || self.disk_space.has_failed();
         if may_be_due_to_disk && let Some(problem) = self.disk_space.problem() {

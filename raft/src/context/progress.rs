@@ -30,9 +30,9 @@ impl Context {
         self.staleness.millis(Instant::now())
     }
 
-    /// Staleness of the [`FreshestPeer`]; [`Duration::MAX`] if no peer is known to have been current.
-    pub(crate) fn peer_staleness(&self) -> Duration {
-        self.freshest_peer.lock().map_or(Duration::MAX, |peer| peer.current_at.elapsed())
+    /// Staleness of the [`FreshestPeer`]; `None` if no peer is known to have been current.
+    pub(crate) fn peer_staleness(&self) -> Option<Duration> {
+        self.freshest_peer.lock().map(|peer| peer.current_at.elapsed())
     }
 
     /// Duration of the recent log writes of the [`FreshestPeer`]; zero if there is none.
@@ -110,7 +110,8 @@ impl Context {
         }
     }
 
-    /// Updates the staleness from this node's leadership and from the status polls. Must be called periodically.
+    /// Refreshes what [`Context::progress`] reports: the disk latency, the commit point and the staleness. Must be
+    /// called periodically.
     pub(crate) fn update_progress(&self, disk: DiskLatency) {
         *self.disk_latency.lock() = disk;
         let Some(me) = self.identity.get() else { return };

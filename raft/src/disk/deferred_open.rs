@@ -145,14 +145,14 @@ mod tests {
             Identity { cluster_id: Some(5), node_id: 7, incarnation: 3, store_uuid: 9, node_name: "n0".into() };
         let mut data_dir = DataDir::open(dir.path()).unwrap();
         data_dir.create(&identity, &LogOptions::new(9)).unwrap();
-        let (loaded, log) = record_start_and_open(dir.path(), LogOptions::new(9)).ok().unwrap();
+        let (loaded, log) = record_start_and_open(dir.path(), LogOptions::new(9)).unwrap();
         assert_eq!(loaded.incarnation, 4);
         assert_eq!(data_dir.read_identity().unwrap().incarnation, 4);
         drop(log);
         std::fs::remove_file(dir.path().join("log.redb")).unwrap();
         let error = record_start_and_open(dir.path(), LogOptions::new(9)).err().unwrap();
-        assert!(!error.is_disk_full());
-        assert!(error.to_string().contains("missing"));
+        assert!(!error.is_disk_full(), "{error}");
+        assert!(error.to_string().contains("missing"), "{error}");
     }
 
     #[test]

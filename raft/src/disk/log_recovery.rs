@@ -106,7 +106,7 @@ async fn open_replacement(storage: &Storage) -> Result<RaftLog, ReopenError> {
     let applied = storage.context.state.published.summary().applied;
     let snapshot = storage.snapshot_pos();
     let task = tokio::task::spawn_blocking(move || {
-        let unconfirmed = failed_log.store().unconfirmed_records();
+        let unconfirmed = failed_log.store().pending_records();
         let store = open_store(dir, options, unconfirmed, applied, snapshot)?;
         Ok(failed_log.with_store(Arc::new(store)))
     });
@@ -149,15 +149,21 @@ pub(crate) fn align_log_to_state(
     if next_index <= applied.index {
         let lost: Vec<LogRecord> =
             unconfirmed.into_iter().filter(|record| (next_index..=applied.index).contains(&record.pos.index)).collect();
-        let (send, receive) = sync_channel(1);
-        store.append(lost, Box::new(move |result| drop(send.send(result))))?;
-        receive.recv().map_err(|_| ReopenError::Closed)??;
+        append_durably(store, lost)?;
     }
     let found = position_at(store, applied.index)?;
     if found != Some(applied) {
         return Err(ReopenError::Diverged { found, applied });
     }
     store.save_committed(Some(applied));
+    Ok(())
+}
+
+/// Appends `records`, and blocks until they are durable.
+fn append_durably(store: &impl LogStore, records: Vec<LogRecord>) -> Result<(), ReopenError> {
+    let (send, receive) = sync_channel(1);
+    store.append(records, Box::new(move |result| drop(send.send(result))))?;
+    receive.recv().map_err(|_| ReopenError::Closed)??;
     Ok(())
 }
 
@@ -192,9 +198,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         RedbLog::create(dir.path(), &LogOptions::new(7)).unwrap();
         let log = RedbLog::open(dir.path(), LogOptions::new(7)).unwrap();
-        let (send, receive) = sync_channel(1);
-        log.append(records(1..=5), Box::new(move |result| send.send(result).unwrap())).unwrap();
-        receive.recv().unwrap().unwrap();
+        append_durably(&log, records(1..=5)).unwrap();
         dir
     }
 
@@ -205,17 +209,17 @@ mod tests {
 
     #[test]
     fn appends_applied_records_that_were_never_written() {
-        for (applied, last) in [(3, 5), (5, 5), (6, 6), (8, 8)] {
+        for (applied, expected_last) in [(3, 5), (5, 5), (6, 6), (8, 8)] {
             let dir = log_of_five();
             let log = reopened(&dir, records(4..=9), pos(applied)).unwrap();
-            assert_eq!(log.state().last, Some(pos(last)), "applied {applied}");
-            assert_eq!(log.read(1..100, usize::MAX).unwrap(), records(1..=last));
+            assert_eq!(log.state().last, Some(pos(expected_last)), "applied {applied}");
+            assert_eq!(log.read(1..100, usize::MAX).unwrap(), records(1..=expected_last));
         }
     }
 
     #[test]
     fn starts_after_the_snapshot_when_the_purge_was_lost() {
-        for (applied, first) in [(8, None), (10, Some(9))] {
+        for (applied, expected_first) in [(8, None), (10, Some(9))] {
             let dir = log_of_five();
             let snapshot = Some(pos(8));
             let applied = Some(pos(applied));
@@ -225,7 +229,7 @@ mod tests {
             assert_eq!(state.purged, snapshot);
             assert_eq!(state.last, applied);
             assert_eq!(state.committed, applied);
-            assert_eq!(log.read(0..100, usize::MAX).unwrap().first().map(|record| record.pos.index), first);
+            assert_eq!(log.read(0..100, usize::MAX).unwrap().first().map(|record| record.pos.index), expected_first);
         }
     }
 

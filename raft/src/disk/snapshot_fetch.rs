@@ -68,21 +68,10 @@ impl Storage {
         let context = &self.context;
         let mut backoff = BACKOFF;
         loop {
-            let mut errors = Vec::new();
-            for peer in context.config.peers.iter().filter(|peer| peer.name != context.config.node_name) {
-                match self.fetch_from(me, &peer.addr, purged).await {
-                    Ok(fetched) => {
-                        tracing::info!(
-                            peer = peer.name,
-                            bytes = fetched.file.bytes(),
-                            "fetched a snapshot from a peer"
-                        );
-                        self.snapshot_repairs.fetched.fetch_add(1, Ordering::Relaxed);
-                        return self.install_fetched_snapshot(fetched).await;
-                    }
-                    Err(why) => errors.push(format!("{}: {why}", peer.name)),
-                }
-            }
+            let errors = match self.fetch_from_any_peer(me, purged).await {
+                Ok(fetched) => return self.install_fetched_snapshot(fetched).await,
+                Err(errors) => errors,
+            };
             let reason = format!(
                 "this disk has no valid snapshot, and its log begins after index {}; fetching one from a peer: {}",
                 purged.index,
@@ -94,6 +83,23 @@ impl Storage {
             context.waiting.send_replace(Some(reason));
             tokio::time::sleep(backoff.pause(rand::random())).await;
         }
+    }
+
+    /// Asks the peers in turn. If none provides a snapshot, returns the reason of each, for operators.
+    async fn fetch_from_any_peer(&self, me: &PeerIdentity, purged: LogPos) -> Result<Fetched, Vec<String>> {
+        let config = &self.context.config;
+        let mut errors = Vec::new();
+        for peer in config.peers.iter().filter(|peer| peer.name != config.node_name) {
+            match self.fetch_from(me, &peer.addr, purged).await {
+                Ok(fetched) => {
+                    tracing::info!(peer = peer.name, bytes = fetched.file.bytes(), "fetched a snapshot from a peer");
+                    self.snapshot_repairs.fetched.fetch_add(1, Ordering::Relaxed);
+                    return Ok(fetched);
+                }
+                Err(why) => errors.push(format!("{}: {why}", peer.name)),
+            }
+        }
+        Err(errors)
     }
 
     /// Fetches the snapshot of one peer.
@@ -141,14 +147,14 @@ impl Storage {
         at_least: u64,
     ) -> Result<SnapshotStream, Status> {
         let newest = self.snapshots.latest();
-        let newest = newest.filter(|newest| newest.manifest().last.is_some_and(|last| last.index >= at_least));
-        let Some((me, generation)) = self.context.identity.get().zip(newest) else {
+        let covering = newest.filter(|newest| newest.manifest().last.is_some_and(|last| last.index >= at_least));
+        let (Some(me), Some(generation)) = (self.context.identity.get(), covering) else {
             if let Err(error) = raft.trigger().snapshot().await {
                 tracing::warn!(%error, "could not trigger a snapshot");
             }
-            let at = self.snapshot_index();
+            let newest_index = self.snapshot_index();
             return Err(Status::unavailable(format!(
-                "its newest snapshot is at {at}, but {at_least} is requested; it is taking a new one"
+                "its newest snapshot is at {newest_index}, but {at_least} is requested; it is taking a new one"
             )));
         };
         let file = SnapshotFile(generation);

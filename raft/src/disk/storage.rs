@@ -59,7 +59,7 @@ impl Storage {
         self.log_open.is_cancelled()
     }
 
-    pub(super) async fn wait_until_log_opened(&self) {
+    pub(crate) async fn wait_until_log_opened(&self) {
         self.log_open.cancelled().await;
     }
 
@@ -93,10 +93,10 @@ impl Storage {
     /// Position of the newest snapshot that the applied state has reached. A received snapshot is on disk before it is
     /// applied.
     pub(crate) fn snapshot_pos(&self) -> Option<LogPos> {
-        let applied = self.context.state.published.summary().applied.map_or(0, |pos| pos.index);
+        let applied_index = self.context.state.published.summary().applied.map_or(0, |pos| pos.index);
         let generations = self.snapshots.generations();
         let positions = generations.iter().filter_map(|generation| generation.manifest().last);
-        positions.filter(|pos| pos.index <= applied).max_by_key(|pos| pos.index)
+        positions.filter(|pos| pos.index <= applied_index).max_by_key(|pos| pos.index)
     }
 
     /// Log index of [`Storage::snapshot_pos`]; 0 for none.

@@ -3,7 +3,7 @@
 //!
 //! A voter that has lost its leader is *leaderless*. It is a *candidate* if it could win an election, and it names the
 //! best candidate as its *successor*. A candidate that a quorum names starts an *early election*: one that doesn't wait
-//! for openraft's election timer.
+//! for openraft's election timer. A node *stands* when it starts an election of either kind.
 //!
 //! The timers of this module stop while this node's own process or disk is stalled, so that the node doesn't blame the
 //! leader for its own delay.
@@ -36,6 +36,9 @@ const MAX_ALLOWANCE_TIMEOUTS: u32 = 4;
 /// Factor by which the disks of the other voters must be faster than a stalled one to take over.
 const FASTER_DISK_FACTOR: u32 = 4;
 
+/// Answers to probes, by the id of the node.
+type Answers = BTreeMap<u64, ProbeAnswer>;
+
 /// The state of this node at one moment.
 #[derive(Clone, Debug)]
 pub(super) struct Observation {
@@ -59,6 +62,11 @@ impl Observation {
 
     fn other_voters(&self) -> BTreeSet<u64> {
         self.voters.iter().flatten().copied().filter(|id| *id != self.id).collect()
+    }
+
+    /// True if no other node is a voter.
+    fn is_alone(&self) -> bool {
+        self.other_voters().is_empty()
     }
 
     fn is_voter(&self) -> bool {
@@ -141,12 +149,12 @@ struct PeerProbes {
     failures: u32,
     answered_at: Option<Instant>,
     /// The answer to the last finished probe.
-    sample: Option<Sample>,
+    last_answer: Option<TimedAnswer>,
 }
 
 /// An answer, and the time at which its probe was sent.
 #[derive(Copy, Clone, Debug)]
-struct Sample {
+struct TimedAnswer {
     answer: ProbeAnswer,
     sent_at: Instant,
 }
@@ -200,8 +208,8 @@ impl Rules {
         peer.is_probing = false;
         // A probe from before the current vote says nothing about the current leader.
         let Some(sent_at) = peer.sent_at else { return };
-        peer.sample = match result {
-            ProbeResult::Answered(answer) => Some(Sample { answer, sent_at }),
+        peer.last_answer = match result {
+            ProbeResult::Answered(answer) => Some(TimedAnswer { answer, sent_at }),
             ProbeResult::Unsupported | ProbeResult::Failed => None,
         };
         if result == ProbeResult::Failed {
@@ -218,7 +226,7 @@ impl Rules {
         let is_raft_timer_enabled = own.may_lead && !self.should_delay_raft_timer(own, now);
         let mut plan = Plan { is_raft_timer_enabled, pause: self.timing.heartbeat, ..Plan::default() };
         if own.is_leader() {
-            self.transfer_if_stalled(own, now, &mut plan);
+            self.plan_transfer_if_stalled(own, now, &mut plan);
         } else if let Some(leader) = own.leader {
             self.plan_leader_probe(leader, now, wakeup, &mut plan);
         }
@@ -292,7 +300,7 @@ impl Rules {
     /// True while this node's own disk may be the reason why it hears from no leader.
     fn should_delay_raft_timer(&self, own: &Observation, now: Instant) -> bool {
         // A sole voter has no other node's election or leadership to disrupt.
-        if own.other_voters().is_empty() {
+        if own.is_alone() {
             return false;
         }
         let timeout = self.timing.election_min + self.timers.jitter;
@@ -330,7 +338,7 @@ impl Rules {
     fn recent_answers(&self, own: &Observation, now: Instant) -> Answers {
         let mut answers = Answers::new();
         for id in own.other_voters() {
-            if let Some(Sample { answer, sent_at }) = self.peers.get(&id).and_then(|peer| peer.sample)
+            if let Some(TimedAnswer { answer, sent_at }) = self.peers.get(&id).and_then(|peer| peer.last_answer)
                 && now - sent_at <= self.timing.election_min
             {
                 answers.insert(id, answer);
@@ -351,7 +359,7 @@ impl Rules {
     /// its log, and the supporters of a candidate must write their votes.
     fn unexplained_silence(&self, own: &Observation) -> Duration {
         let mut write_time = own.disk.usual;
-        for Sample { answer, .. } in self.peers.values().filter_map(|peer| peer.sample) {
+        for TimedAnswer { answer, .. } in self.peers.values().filter_map(|peer| peer.last_answer) {
             if answer.is_leader || answer.successor == Some(own.id) {
                 write_time = write_time.max(answer.write_time);
             }
@@ -366,14 +374,14 @@ impl Rules {
             return (unexplained_silence >= self.timing.heartbeat).then_some("no leader was elected");
         };
         if own.is_leader() {
-            let has_lost_quorum = unexplained_silence >= self.timing.election_max && !own.other_voters().is_empty();
+            let has_lost_quorum = unexplained_silence >= self.timing.election_max && !own.is_alone();
             return has_lost_quorum.then_some("this node leads, but no quorum answers it");
         }
         let peer = self.peers.get(&leader)?;
         if peer.failures >= FAILURES_OF_DEAD_PROCESS {
             return Some("calls to the leader fail");
         }
-        if peer.sample.is_some_and(|sample| !sample.answer.is_leader) {
+        if peer.last_answer.is_some_and(|last| !last.answer.is_leader) {
             return Some("the leader has stepped down");
         }
         if self.timers.unanswered_for >= self.timing.election_min + self.disk_allowance(own.disk.usual) {
@@ -407,7 +415,7 @@ impl Rules {
     }
 
     /// Plans a transfer if this leader's disk is stalled, and a quorum of other voters has much faster disks.
-    fn transfer_if_stalled(&mut self, own: &Observation, now: Instant, plan: &mut Plan) {
+    fn plan_transfer_if_stalled(&mut self, own: &Observation, now: Instant, plan: &mut Plan) {
         if own.disk.worst() <= self.timing.election_max {
             return;
         }
@@ -426,9 +434,6 @@ impl Rules {
         plan.action = choose_successor(log_ends).map(Action::TransferTo);
     }
 }
-
-/// Answers to probes, by the id of the node.
-type Answers = BTreeMap<u64, ProbeAnswer>;
 
 /// Advances a timer that measures the time since an event. The result is at most `event_age`, the age of the latest
 /// event, so each new event restarts the timer.

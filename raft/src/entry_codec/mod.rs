@@ -7,7 +7,7 @@
 
 mod stored_command;
 
-use crate::types::{Entry, LogId, MemberNode, Membership, Payload, Proposal};
+use crate::types::{Entry, MemberNode, Membership, Payload, Proposal, log_id};
 use openraft::error::NodeNotFound;
 use prefixd_index::command::{Command, StampedCommand};
 use prefixd_storage::codec::{self, CodecError};
@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::io;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use stored_command::StoredCommand;
 
@@ -28,6 +29,7 @@ const BLANK_MAGIC: [u8; 4] = *b"PXBL";
 const FORWARD_MAGIC: [u8; 4] = *b"PXFW";
 /// Version of all envelopes of this module.
 const VERSION: u16 = 1;
+const READABLE_VERSIONS: RangeInclusive<u16> = VERSION..=VERSION;
 /// Maximum size of an encoded command: the largest message of the gRPC port, and what the log adds to it.
 pub(crate) const MAX_COMMAND_BYTES: usize = 32 << 20;
 
@@ -104,7 +106,7 @@ pub fn encode_command(stamped: &StampedCommand) -> Result<Arc<[u8]>, CodecError>
 /// The bytes are damaged, are not a command, or have a later version.
 pub fn decode_command(body: &[u8]) -> Result<StampedCommand, CodecError> {
     let StoredStampedCommand { stamp_us, command } =
-        codec::decode_within(COMMAND_MAGIC, VERSION..=VERSION, body, MAX_COMMAND_BYTES)?;
+        codec::decode_within(COMMAND_MAGIC, READABLE_VERSIONS, body, MAX_COMMAND_BYTES)?;
     Ok(StampedCommand { stamp_us, command: from_stored(command)? })
 }
 
@@ -115,7 +117,7 @@ pub(crate) fn encode_forward(command: &Command) -> Result<Vec<u8>, CodecError> {
 
 /// Decodes a forwarded command.
 pub(crate) fn decode_forward(bytes: &[u8]) -> Result<Command, CodecError> {
-    from_stored(codec::decode_within(FORWARD_MAGIC, VERSION..=VERSION, bytes, MAX_COMMAND_BYTES)?)
+    from_stored(codec::decode_within(FORWARD_MAGIC, READABLE_VERSIONS, bytes, MAX_COMMAND_BYTES)?)
 }
 
 fn from_stored(command: StoredCommand<'_>) -> Result<Command, CodecError> {
@@ -130,7 +132,7 @@ pub(crate) fn encode_members(at: Option<LogPos>, membership: &Membership) -> Res
 /// Decodes the result of [`encode_members`].
 pub(crate) fn decode_members(bytes: &[u8]) -> io::Result<(Option<LogPos>, Membership)> {
     let ManifestMembers { at, members } =
-        codec::decode(MEMBERSHIP_MAGIC, VERSION..=VERSION, bytes).map_err(invalid_data)?;
+        codec::decode(MEMBERSHIP_MAGIC, READABLE_VERSIONS, bytes).map_err(invalid_data)?;
     Ok((at, members.into_membership().map_err(invalid_data)?))
 }
 
@@ -148,11 +150,11 @@ fn decode_payload(body: Arc<[u8]>) -> Result<Payload, PayloadError> {
     match body.first_chunk().copied() {
         Some(COMMAND_MAGIC) => Ok(Payload::Normal(Proposal(body))),
         Some(BLANK_MAGIC) => {
-            codec::decode::<()>(BLANK_MAGIC, VERSION..=VERSION, &body)?;
+            codec::decode::<()>(BLANK_MAGIC, READABLE_VERSIONS, &body)?;
             Ok(Payload::Blank)
         }
         Some(MEMBERSHIP_MAGIC) => {
-            let members: StoredMembers = codec::decode(MEMBERSHIP_MAGIC, VERSION..=VERSION, &body)?;
+            let members: StoredMembers = codec::decode(MEMBERSHIP_MAGIC, READABLE_VERSIONS, &body)?;
             Ok(Payload::Membership(members.into_membership()?))
         }
         _ => Err(PayloadError::UnknownMagic),
@@ -162,7 +164,7 @@ fn decode_payload(body: Arc<[u8]>) -> Result<Payload, PayloadError> {
 /// Decodes a log entry. Commands stay encoded, and unchecked, until they are applied.
 pub(crate) fn decode_entry(pos: LogPos, body: Arc<[u8]>) -> io::Result<Entry> {
     let payload = decode_payload(body).map_err(|source| invalid_data(InvalidRecord { pos, source }))?;
-    Ok(Entry { log_id: LogId::new_term_index(pos.term, pos.index), payload })
+    Ok(Entry { log_id: log_id(pos), payload })
 }
 
 /// Decodes the entry of a log record.

@@ -105,14 +105,14 @@ impl<'a> NameTable<'a> {
                 model: self.intern(&event.model),
                 kind: Cow::Borrowed(&event.kind),
             },
-            Delta::Engine(report) => StoredDelta::Engine {
-                epoch: report.epoch,
-                sequence: report.sequence,
-                period_us: report.period_us,
-                is_cleared: report.is_cleared,
-                removed: report.removed.iter().map(|removed| self.store_removal(removed)).collect(),
-                update: self.store_update(&report.update),
-                is_leaving: report.is_leaving,
+            Delta::Engine(delta) => StoredDelta::Engine {
+                epoch: delta.epoch,
+                sequence: delta.sequence,
+                period_us: delta.period_us,
+                is_cleared: delta.is_cleared,
+                removed: delta.removed.iter().map(|removed| self.store_removal(removed)).collect(),
+                update: self.store_update(&delta.update),
+                is_leaving: delta.is_leaving,
             },
         }
     }

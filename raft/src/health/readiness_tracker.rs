@@ -38,8 +38,8 @@ pub(super) struct Observation {
     pub(super) is_learner: bool,
     /// Staleness of this node. It saturates at [`UNKNOWN_STALE_MS`] if the node has never been current.
     pub(super) staleness: Duration,
-    /// Time since any peer was known to be current; unbounded if none ever was.
-    pub(super) peer_staleness: Duration,
+    /// Time since any peer was known to be current; `None` if none ever was.
+    pub(super) peer_staleness: Option<Duration>,
     /// True if another node answers this one and has contact with a leader.
     pub(super) peers_have_leader: bool,
 }
@@ -174,7 +174,7 @@ impl ReadinessTracker {
 
     /// True if a peer is within the limit, and at most half as stale as this node.
     fn has_fresher_peer(&self, observed: &Observation) -> bool {
-        observed.peer_staleness <= self.limits.max_staleness && observed.peer_staleness <= observed.staleness / 2
+        observed.peer_staleness.is_some_and(|peer| peer <= self.limits.max_staleness && peer <= observed.staleness / 2)
     }
 }
 

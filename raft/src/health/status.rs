@@ -38,7 +38,8 @@ impl Health {
             _ => own_disk.promise.iter().flat_map(Promise::as_members).map(|member| member_to_wire(&member)).collect(),
         };
         let log = self.storage.log.store().state();
-        let (term, leader) = metrics.as_ref().map_or((0, None), |metrics| saved_term_and_leader(metrics, log.vote));
+        let Leadership { term, leader } =
+            metrics.as_ref().map(|metrics| saved_leadership(metrics, log.vote)).unwrap_or_default();
         let outcomes = self.outcomes.lock().clone();
         wire::PeerStatusResponse {
             node_name: context.config.node_name.clone(),
@@ -168,7 +169,7 @@ impl Health {
 
     /// Adds what only a running Raft instance knows.
     fn add_raft_status(&self, status: &mut NodeStatus, metrics: &RaftMetrics<TypeConfig>, saved_vote: Option<Vote>) {
-        let (term, leader) = saved_term_and_leader(metrics, saved_vote);
+        let Leadership { term, leader } = saved_leadership(metrics, saved_vote);
         status.term = term;
         status.role = role(metrics.state);
         status.leader = leader.filter(|id| Some(*id) == self.context.reachable_leader());
@@ -192,11 +193,20 @@ impl Health {
     }
 }
 
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Leadership {
+    term: u64,
+    leader: Option<u64>,
+}
+
 /// Latest term that is on the disk, and its leader if it is known. openraft also reports a term whose vote it failed
 /// to save. That term is lost when the log is opened again, so the node's term would seem to decrease.
-fn saved_term_and_leader(metrics: &RaftMetrics<TypeConfig>, saved: Option<Vote>) -> (u64, Option<u64>) {
+fn saved_leadership(metrics: &RaftMetrics<TypeConfig>, saved: Option<Vote>) -> Leadership {
     let saved_term = saved.map_or(0, |vote| vote.term);
-    if metrics.current_term <= saved_term { (metrics.current_term, metrics.current_leader) } else { (saved_term, None) }
+    if metrics.current_term > saved_term {
+        return Leadership { term: saved_term, leader: None };
+    }
+    Leadership { term: metrics.current_term, leader: metrics.current_leader }
 }
 
 fn has_members(metrics: &RaftMetrics<TypeConfig>) -> bool {
@@ -220,11 +230,13 @@ mod tests {
     #[test]
     fn a_term_and_its_leader_are_shown_once_the_vote_is_saved() {
         let mut metrics = RaftMetrics::new_initial(1);
-        (metrics.current_term, metrics.current_leader) = (3, Some(7));
+        metrics.current_term = 3;
+        metrics.current_leader = Some(7);
+        let current = Leadership { term: 3, leader: Some(7) };
         let vote = |term| Some(Vote { term, voted_for: Some(7), committed: true });
-        assert_eq!(saved_term_and_leader(&metrics, None), (0, None));
-        assert_eq!(saved_term_and_leader(&metrics, vote(2)), (2, None));
-        assert_eq!(saved_term_and_leader(&metrics, vote(3)), (3, Some(7)));
-        assert_eq!(saved_term_and_leader(&metrics, vote(4)), (3, Some(7)), "the leader is not that of term 4");
+        assert_eq!(saved_leadership(&metrics, None), Leadership { term: 0, leader: None });
+        assert_eq!(saved_leadership(&metrics, vote(2)), Leadership { term: 2, leader: None });
+        assert_eq!(saved_leadership(&metrics, vote(3)), current);
+        assert_eq!(saved_leadership(&metrics, vote(4)), current, "the leader is not that of term 4");
     }
 }

@@ -8,7 +8,7 @@ use crate::membership::change_rules::{
 };
 use crate::membership::commit::{self, CommitError};
 use crate::membership::leader_transfer::TransferError;
-use crate::membership::peer_calls::peer_answer;
+use crate::membership::peer_calls::peer_answer_from_wire;
 use crate::membership::peers::AskError;
 use crate::membership::raft_metrics::{is_changing, is_newly_elected, reachable_ids};
 use crate::membership::state::MembershipState;
@@ -98,7 +98,7 @@ impl MembershipState {
         let resolved = self.resolve_change(request).await;
         // A voter may have failed since its last heartbeat, and a removal that can't be committed blocks all writes.
         let is_removal = matches!(request, ChangeRequest::Remove(_));
-        let confirmed = if is_removal { self.confirm_reachable().await } else { None };
+        let answering = if is_removal { self.answering_ids().await } else { None };
         let Ok(one_at_a_time) = self.change_lock.clone().try_lock_owned() else {
             return Err(ChangeError::OtherChangeInProgress);
         };
@@ -108,7 +108,7 @@ impl MembershipState {
         }
         let members = current_members(&metrics);
         let decision =
-            self.with_leader_view(&metrics, |view| decide_with_confirmed(view, &resolved, confirmed.as_ref()));
+            self.with_leader_view(&metrics, |view| decide_with_answering(view, &resolved, answering.as_ref()));
         tracing::info!(?request, decision = ?decision.as_ref().map_err(Status::message), "membership change requested");
         match decision.map_err(ChangeError::Rejected)? {
             Decision::Unchanged { message } => Ok(ChangeDone { message, changed: false }),
@@ -116,24 +116,16 @@ impl MembershipState {
             Decision::TransferLeader(successor) => {
                 let new_leader =
                     self.transfer_leadership(me.node_id, &raft, successor).await.map_err(UnknownOutcome::Transfer)?;
-                let ChangeRequest::TransferLeader(operator_choice) = request else {
-                    // The request is to remove this node, which the new leader must do.
-                    return Err(ChangeError::NotLeader);
-                };
-                let elected = describe_member(&members, new_leader);
-                if operator_choice.is_some() && new_leader != successor {
-                    let requested = describe_member(&members, successor);
-                    return Err(UnknownOutcome::OtherLeader { requested, elected }.into());
-                }
-                Ok(ChangeDone { message: format!("{elected} leads now"), changed: true })
+                result_after_transfer(request, &members, successor, new_leader)
             }
+            // A new leader may have decided on outdated state, such as a lower feature level.
             Decision::Commit(_) if is_newly_elected(&metrics) => Err(ChangeError::NewlyElected),
             Decision::Commit(change) => self.execute_in_task(raft.clone(), members, change, one_at_a_time).await,
         }
     }
 
     /// Returns the ids of this node and of the members that answer right now, or `None` if Raft isn't running.
-    async fn confirm_reachable(&self) -> Option<BTreeSet<u64>> {
+    async fn answering_ids(&self) -> Option<BTreeSet<u64>> {
         let metrics = self.context.metrics()?;
         let answers = self.ask_members(&metrics).await;
         let answering = answers.iter().filter(|answer| answer.status.is_some()).map(|answer| answer.member.node_id);
@@ -160,7 +152,7 @@ impl MembershipState {
     async fn find_node(&self, addr: &str) -> Result<FoundNode, AskError> {
         let status = self.context.peer_statuses.ask(addr).await?;
         let feature_max = status.feature_max;
-        let answer = peer_answer(status)?;
+        let answer = peer_answer_from_wire(status)?;
         Ok(FoundNode { answer, feature_max })
     }
 
@@ -184,7 +176,7 @@ impl MembershipState {
     ) -> T {
         let config = &self.context.config;
         let replication = metrics.replication.iter().flatten();
-        let matched = replication.filter_map(|(id, pos)| Some((*id, pos.as_ref()?.index()))).collect();
+        let matched = replication.filter_map(|(id, log_id)| Some((*id, log_id.as_ref()?.index()))).collect();
         let ids = metrics.membership_config.membership().nodes().map(|(id, _)| *id);
         let low_on_space: Vec<u64> = ids.filter(|id| self.context.has_low_disk_space(metrics, *id)).collect();
         rule(&LeaderView {
@@ -223,17 +215,35 @@ impl MembershipState {
     }
 }
 
-/// Decides on a change. If `confirmed` is given, a member counts as reachable only if it is also in that set.
-fn decide_with_confirmed(
+/// Decides on a change. If `answering` is given, a member counts as reachable only if it is also in that set.
+fn decide_with_answering(
     view: &LeaderView<'_>,
     change: &ResolvedChange,
-    confirmed: Option<&BTreeSet<u64>>,
+    answering: Option<&BTreeSet<u64>>,
 ) -> Result<Decision, Status> {
     let mut reachable = view.reachable.to_vec();
-    if let Some(confirmed) = confirmed {
-        reachable.retain(|id| confirmed.contains(id));
+    if let Some(answering) = answering {
+        reachable.retain(|id| answering.contains(id));
     }
     decide_change(&LeaderView { reachable: &reachable, ..*view }, change).map_err(Status::from)
+}
+
+/// Returns the result of `request` after a transfer to `successor` has ended with the election of `new_leader`.
+fn result_after_transfer(
+    request: &ChangeRequest,
+    members: &[Member],
+    successor: u64,
+    new_leader: u64,
+) -> Result<ChangeDone, ChangeError> {
+    let elected = describe_member(members, new_leader);
+    match request {
+        ChangeRequest::TransferLeader(Some(_)) if new_leader != successor => {
+            Err(UnknownOutcome::OtherLeader { requested: describe_member(members, successor), elected }.into())
+        }
+        ChangeRequest::TransferLeader(_) => Ok(ChangeDone { message: format!("{elected} leads now"), changed: true }),
+        // The request is to remove this node, which the new leader must do.
+        _ => Err(ChangeError::NotLeader),
+    }
 }
 
 /// Commits a change to the log, and describes the result for the operator.

@@ -7,6 +7,8 @@ use crate::membership::no_leader::no_leader_message;
 use crate::membership::raft_metrics::is_changing;
 use crate::membership::state::MembershipState;
 use crate::transport::channels::Purpose;
+use crate::types::TypeConfig;
+use openraft::RaftMetrics;
 use prefixd_proto::admin as wire;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::call_failure::{CallFailure, ServerPort};
@@ -17,8 +19,8 @@ use tonic::{Code, Request, Response, Status};
 
 /// Pause between attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// Time limit of a change, in proposal timeouts. A change takes two proposals, and may first wait for another change.
-const CHANGE_PROPOSALS: u32 = 3;
+/// A change takes two proposals, and may first wait for another change.
+const PROPOSE_TIMEOUTS_PER_CHANGE: u32 = 3;
 /// Longest time that is reserved for the response to reach the caller.
 const MAX_RESPONSE_MARGIN: Duration = Duration::from_millis(500);
 
@@ -40,10 +42,9 @@ pub(crate) enum Origin {
 /// The result of one attempt.
 enum Attempt {
     Done(wire::ChangeResponse),
-    /// This node makes no further attempt.
-    Rejected(Status),
-    /// Another attempt may succeed.
-    Failed(Status),
+    GiveUp(Status),
+    /// The status is the response if no time is left for another attempt.
+    Retry(Status),
 }
 
 /// What the earlier attempts of a request have shown.
@@ -70,12 +71,12 @@ impl MembershipState {
                 Leader::ThisNode => self.try_as_leader(&request, origin, &mut history).await,
                 Leader::Other { .. } | Leader::Unknown if origin == Origin::Peer => return Err(self.not_leader_error()),
                 Leader::Other { id, addr } => self.try_forwarding(&request, id, addr, deadline, &mut history).await,
-                Leader::Unknown => Attempt::Failed(self.no_leader_error()),
+                Leader::Unknown => Attempt::Retry(self.no_leader_error()),
             };
             let error = match attempt {
                 Attempt::Done(response) => return Ok(response),
-                Attempt::Rejected(status) => return self.completed_removal(&request, &history, &status).ok_or(status),
-                Attempt::Failed(status) => status,
+                Attempt::GiveUp(status) => return self.completed_removal(&request, &history, &status).ok_or(status),
+                Attempt::Retry(status) => status,
             };
             if let Some(response) = self.completed_transfer(&request, &history) {
                 return Ok(response);
@@ -91,17 +92,17 @@ impl MembershipState {
     async fn try_as_leader(&self, request: &ChangeRequest, origin: Origin, history: &mut History) -> Attempt {
         match self.apply_change_on_leader(request).await {
             Ok(done) => Attempt::Done(self.change_response(done)),
-            Err(ChangeError::Rejected(status)) => Attempt::Rejected(self.explain_lost_quorum(status)),
+            Err(ChangeError::Rejected(status)) => Attempt::GiveUp(self.explain_lost_quorum(status)),
             Err(error @ (ChangeError::OtherChangeInProgress | ChangeError::NewlyElected)) => {
-                Attempt::Failed(Status::aborted(format!("{error}; run this again")))
+                Attempt::Retry(Status::aborted(format!("{error}; run this again")))
             }
             Err(ChangeError::UnknownOutcome(error)) => {
                 history.may_have_taken_effect = true;
-                Attempt::Failed(Status::aborted(format!("{error}; `prefixd ctl member list` shows the result")))
+                Attempt::Retry(Status::aborted(format!("{error}; `prefixd ctl member list` shows the result")))
             }
             // This node has just resigned, and the forwarding peer looks for the next leader.
-            Err(ChangeError::NotLeader) if origin == Origin::Peer => Attempt::Rejected(self.not_leader_error()),
-            Err(ChangeError::NotLeader) => Attempt::Failed(self.no_leader_error()),
+            Err(ChangeError::NotLeader) if origin == Origin::Peer => Attempt::GiveUp(self.not_leader_error()),
+            Err(ChangeError::NotLeader) => Attempt::Retry(self.no_leader_error()),
         }
     }
 
@@ -126,9 +127,9 @@ impl MembershipState {
             Err(status) if is_retryable(&status) => {
                 // `Aborted` is an answer of the leader. With the other codes, the answer may have been lost.
                 history.may_have_taken_effect |= status.code() != Code::Aborted;
-                Attempt::Failed(forwarding_error(&addr, status))
+                Attempt::Retry(forwarding_error(&addr, status))
             }
-            Err(status) => Attempt::Rejected(forwarding_error(&addr, status)),
+            Err(status) => Attempt::GiveUp(forwarding_error(&addr, status)),
         }
     }
 
@@ -156,7 +157,7 @@ impl MembershipState {
         let first_leader = history.first_leader?;
         let metrics = self.context.metrics()?;
         let leader = metrics.current_leader.filter(|id| *id != first_leader)?;
-        let name = &metrics.membership_config.membership().get_node(&leader)?.name;
+        let name = member_name(&metrics, leader)?;
         let message = format!("{name} ({leader:016x}) leads now");
         Some(self.change_response(ChangeDone { message, changed: true }))
     }
@@ -183,7 +184,7 @@ impl MembershipState {
     fn new_leader_address(&self, request: &ChangeRequest, leader: u64) -> Option<String> {
         let ChangeRequest::UpdateAddress { member, addr } = request else { return None };
         let metrics = self.context.metrics()?;
-        let name = &metrics.membership_config.membership().get_node(&leader)?.name;
+        let name = member_name(&metrics, leader)?;
         (member == name || *member == format!("{leader:016x}")).then(|| addr.clone())
     }
 
@@ -238,6 +239,10 @@ impl MembershipState {
     }
 }
 
+fn member_name(metrics: &RaftMetrics<TypeConfig>, id: u64) -> Option<&str> {
+    metrics.membership_config.membership().get_node(&id).map(|node| node.name.as_str())
+}
+
 /// Sends `request`, marked as forwarded so that the receiver doesn't forward it again.
 async fn send_forwarded(
     client: &mut AdminClient<Channel>,
@@ -269,7 +274,7 @@ async fn send_forwarded(
 
 /// Time limit of a change, shortened to fit into the caller's `timeout`.
 fn time_limit(propose_timeout: Duration, timeout: Option<Duration>) -> Duration {
-    let limit = propose_timeout * CHANGE_PROPOSALS;
+    let limit = propose_timeout * PROPOSE_TIMEOUTS_PER_CHANGE;
     timeout.map_or(limit, |timeout| limit.min(response_time_limit(timeout)))
 }
 
@@ -278,6 +283,7 @@ pub(crate) fn response_time_limit(timeout: Duration) -> Duration {
     timeout - (timeout / 10).min(MAX_RESPONSE_MARGIN)
 }
 
+/// Creates a request that announces `timeout` to the server.
 pub(super) fn with_timeout<T>(message: T, timeout: Duration) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(timeout);

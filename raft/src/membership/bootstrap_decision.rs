@@ -92,6 +92,12 @@ pub struct DiskState {
     pub promise: Option<Promise>,
 }
 
+impl DiskState {
+    fn promise_for(&self, cluster_id: u128) -> Option<Promise> {
+        self.promise.clone().filter(|promise| promise.cluster_id() == cluster_id)
+    }
+}
+
 /// Answer of each peer and of each further node of `--members`, or the reason why there is none, by name.
 pub type Answers = BTreeMap<String, Result<PeerAnswer, AskError>>;
 
@@ -140,8 +146,7 @@ pub enum Action {
 /// Decides on the next action. `fresh_cluster_id` must be random and not 0; it is used only for a new cluster.
 pub fn decide(identity: &NodeIdentity, disk: &DiskState, answers: &Answers, fresh_cluster_id: u128) -> Action {
     if let Some(cluster_id) = disk.cluster_id {
-        let initial_members = disk.promise.clone().filter(|promise| promise.cluster_id() == cluster_id);
-        return Action::Start { cluster_id, initial_members };
+        return Action::Start { cluster_id, initial_members: disk.promise_for(cluster_id) };
     }
     let seen = Observations { identity, disk, answers };
     if let Some(reason) = seen.describe_copied_disk() {

@@ -103,7 +103,8 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
                 Step::Changed | Step::Idle => {
                     immediate_rounds = 0;
                     let pause = pin!(self.net.sleep(backoff.pause(rng.random())));
-                    let has_disk_changed = matches!(select(pin!(disk_state.changed()), pause).await, Either::Left(_));
+                    let disk_change = pin!(disk_state.changed());
+                    let has_disk_changed = matches!(select(disk_change, pause).await, Either::Left(_));
                     if has_disk_changed {
                         backoff.reset();
                     }
@@ -121,15 +122,13 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
             Action::CreateSingle(promise) => {
                 if seen.promise.is_none() {
                     tracing::warn!("founding a new cluster of one node: {promise}");
-                    // Even an outdated write means that the disk has changed.
+                    // The write is skipped only if the disk has already changed, so it has changed either way.
                     self.state.make_promise(seen, &promise)?;
                     return Ok(Step::Changed);
                 }
                 let cluster_id = promise.cluster_id();
-                self.adopt(
-                    seen,
-                    Bootstrapped { cluster_id, node_id, initial_members: Some(promise), is_learner: false },
-                )
+                let created = Bootstrapped { cluster_id, node_id, initial_members: Some(promise), is_learner: false };
+                self.adopt(seen, created)
             }
             Action::Propose { promise, to } => self.propose(seen, &promise, &to).await,
             Action::Adopt { cluster_id, initial_members, voter } => {
@@ -191,10 +190,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
                 let joined = Bootstrapped { cluster_id, node_id: seen.node_id, initial_members: None, is_learner };
                 return self.adopt(seen, joined);
             }
-            Ok(JoinAnswer::Refused { reason }) => {
-                self.set_waiting(&reason);
-                return Err(BootstrapError::Refused(reason));
-            }
+            Ok(JoinAnswer::Refused { reason }) => return Err(self.publish_refusal(reason)),
             Ok(JoinAnswer::NotLeader { .. }) => {
                 "its leader is unknown; if its quorum is permanently lost, run `prefixd ctl recover --yes` on a \
                  surviving node"
@@ -242,6 +238,12 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
             Either::Left((answer, _)) => answer,
             Either::Right(_) => Err(AskError::TimedOut),
         }
+    }
+
+    /// Shows the leader's refusal in the node's readiness, and returns it as an error.
+    pub(super) fn publish_refusal(&self, reason: String) -> BootstrapError {
+        self.set_waiting(&reason);
+        BootstrapError::Refused(reason)
     }
 
     /// Publishes the reason for waiting, and logs it if it is new.

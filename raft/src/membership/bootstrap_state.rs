@@ -78,7 +78,7 @@ impl<D: Disk> BootstrapState<D> {
         self.state.borrow().clone()
     }
 
-    /// The write that failed, after which the process must end.
+    /// Returns why no more changes are made: a write has failed, or [`Self::close`] was called.
     pub fn failure(&self) -> Option<DiskFailure> {
         self.write_lock.lock().clone()
     }
@@ -200,6 +200,7 @@ enum Refusal<'a> {
     OtherPromise { name: &'a str, held: &'a Promise },
 }
 
+/// Checks that this node may make the promise that a peer has requested.
 fn check_request<'a>(identity: &'a NodeIdentity, state: &'a DiskState, requested: &Promise) -> Result<(), Refusal<'a>> {
     let NodeIdentity { name, peer_names, bootstrap } = identity;
     if let Some(cluster_id) = state.cluster_id {
@@ -208,7 +209,7 @@ fn check_request<'a>(identity: &'a NodeIdentity, state: &'a DiskState, requested
     if *bootstrap != BootstrapMode::Peers {
         return Err(Refusal::WrongMode { name });
     }
-    if !requested.names().eq(peer_names.iter().map(String::as_str)) {
+    if !requested.has_names(peer_names) {
         return Err(Refusal::OtherPeers { name, peer_names });
     }
     if requested.node_id_of(name) != Some(state.node_id) {

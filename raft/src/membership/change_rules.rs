@@ -20,9 +20,9 @@ pub struct LeaderView<'a> {
     pub cluster_id: u128,
     /// Id of the leader.
     pub leader: u64,
-    /// The effective members, learners included.
+    /// The voters and learners of the latest membership in the log, which may be uncommitted.
     pub members: &'a [Member],
-    /// A membership change is in progress: joint, or not committed.
+    /// True while a membership change has started, and its last step is uncommitted.
     pub is_changing: bool,
     /// Members that answered within the longest election timeout. The leader always counts as reachable.
     pub reachable: &'a [u64],
@@ -122,14 +122,14 @@ impl<'a> LeaderView<'a> {
     /// Decides as if no other change were in progress.
     fn decide(&self, request: &'a ResolvedChange) -> Result<Decision, Refusal<'a>> {
         match request {
-            ResolvedChange::Add { name, addr, found } => self.add(name, addr, found),
-            ResolvedChange::Remove(member) => self.remove(self.find(member)?),
-            ResolvedChange::Promote(member) => self.promote(self.find(member)?),
+            ResolvedChange::Add { name, addr, found } => self.decide_addition(name, addr, found),
+            ResolvedChange::Remove(member) => self.decide_removal(self.find(member)?),
+            ResolvedChange::Promote(member) => self.decide_promotion(self.find(member)?),
             ResolvedChange::UpdateAddress { member, addr, found } => {
-                self.update_address(self.find(member)?, addr, found)
+                self.decide_address_update(self.find(member)?, addr, found)
             }
-            ResolvedChange::TransferLeader(None) => self.transfer_to_successor(),
-            ResolvedChange::TransferLeader(Some(member)) => self.transfer_to(self.find(member)?),
+            ResolvedChange::TransferLeader(None) => self.decide_transfer_to_successor(),
+            ResolvedChange::TransferLeader(Some(member)) => self.decide_transfer_to(self.find(member)?),
         }
     }
 
@@ -151,7 +151,7 @@ impl<'a> LeaderView<'a> {
         Refusal::UnknownMember { name, cluster_id: self.cluster_id, members }
     }
 
-    fn add(
+    fn decide_addition(
         &self,
         name: &'a str,
         addr: &'a str,
@@ -202,7 +202,7 @@ impl<'a> LeaderView<'a> {
         }
     }
 
-    fn remove(&self, member: &'a Member) -> Result<Decision, Refusal<'a>> {
+    fn decide_removal(&self, member: &'a Member) -> Result<Decision, Refusal<'a>> {
         if !member.voter {
             return Ok(Decision::Commit(Change::RemoveLearner(member.node_id)));
         }
@@ -218,12 +218,12 @@ impl<'a> LeaderView<'a> {
         }
         if member.node_id == self.leader {
             // The leader doesn't remove itself: the request goes to its successor.
-            return self.transfer_to_successor();
+            return self.decide_transfer_to_successor();
         }
         Ok(Decision::Commit(Change::RemoveVoter(member.node_id)))
     }
 
-    fn promote(&self, member: &'a Member) -> Result<Decision, Refusal<'a>> {
+    fn decide_promotion(&self, member: &'a Member) -> Result<Decision, Refusal<'a>> {
         let name = &member.name;
         if member.voter {
             return Ok(Decision::Unchanged { message: format!("{name} is a voter already") });
@@ -237,7 +237,7 @@ impl<'a> LeaderView<'a> {
         Ok(Decision::Commit(Change::Promote { add: member.node_id, remove: old_ids }))
     }
 
-    fn update_address(
+    fn decide_address_update(
         &self,
         member: &'a Member,
         addr: &'a str,
@@ -261,7 +261,7 @@ impl<'a> LeaderView<'a> {
         Ok(Decision::Commit(Change::UpdateAddress(updated)))
     }
 
-    fn transfer_to(&self, member: &'a Member) -> Result<Decision, Refusal<'a>> {
+    fn decide_transfer_to(&self, member: &'a Member) -> Result<Decision, Refusal<'a>> {
         let name = &member.name;
         if member.node_id == self.leader {
             return Ok(Decision::Unchanged { message: format!("{name} leads already") });
@@ -273,7 +273,7 @@ impl<'a> LeaderView<'a> {
         Ok(Decision::TransferLeader(member.node_id))
     }
 
-    fn transfer_to_successor(&self) -> Result<Decision, Refusal<'a>> {
+    fn decide_transfer_to_successor(&self) -> Result<Decision, Refusal<'a>> {
         match self.successor(&[]) {
             Some(successor) => Ok(Decision::TransferLeader(successor)),
             None if self.voters().count() == 1 => Err(Refusal::NoOtherVoter),

@@ -85,12 +85,12 @@ impl MembershipState {
             JoinStep::WaitCatchUp => JoinAnswer::Learner,
             JoinStep::Refuse(reason) => JoinAnswer::Refused { reason: reason.to_string() },
             JoinStep::Busy(reason) => JoinAnswer::Busy { reason: reason.to_string() },
-            JoinStep::Commit(change) => self.spawn_join_change(raft, change, request).await,
+            JoinStep::Commit(change) => self.execute_join_in_task(raft, change, request).await,
         }
     }
 
     /// Runs a change in a task of its own, so that it goes on when the joining node stops waiting.
-    async fn spawn_join_change(&self, raft: Raft, change: JoinChange, request: JoinRequest) -> JoinAnswer {
+    async fn execute_join_in_task(&self, raft: Raft, change: JoinChange, request: JoinRequest) -> JoinAnswer {
         let Ok(one_at_a_time) = self.change_lock.clone().try_lock_owned() else {
             return JoinAnswer::Busy { reason: "another membership change is in progress".into() };
         };
@@ -106,8 +106,8 @@ impl MembershipState {
         }
     }
 
-    /// Finishes a change that a former leader left incomplete. The membership stays joint until then and can't be
-    /// changed. Must be called periodically on the leader.
+    /// Runs [`finish_joint_change`] with a time limit, unless another change is in progress. Must be called
+    /// periodically on the leader, because a joint membership blocks all other changes.
     pub(crate) async fn finish_joint_change(&self) {
         let Some((_, raft)) = self.context.raft() else { return };
         let Ok(_one_at_a_time) = self.change_lock.try_lock() else { return };
@@ -118,7 +118,7 @@ impl MembershipState {
         }
     }
 
-    /// Removes learners that never finished joining and whose name now belongs to a newer disk. Must be called
+    /// Runs [`remove_stale_learners`] with a time limit, unless another change is in progress. Must be called
     /// periodically on the leader.
     pub(crate) async fn remove_stale_learners(&self) {
         let Some((_, raft)) = self.context.raft() else { return };
@@ -165,8 +165,8 @@ where
     if metrics.state != ServerState::Leader || is_changing(&metrics) {
         return Ok(());
     }
-    let stale: BTreeSet<u64> =
-        stale_learners(&current_members(&metrics), &reachable_ids(&metrics, max_silence)).into_iter().collect();
+    let reachable = reachable_ids(&metrics, max_silence);
+    let stale = BTreeSet::from_iter(stale_learners(&current_members(&metrics), &reachable));
     if stale.is_empty() {
         return Ok(());
     }

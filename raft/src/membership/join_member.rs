@@ -45,10 +45,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
                     tracing::info!("this node is a voter of cluster {cluster_id:032x}");
                     return Ok(());
                 }
-                Ok(JoinAnswer::Refused { reason }) => {
-                    self.set_waiting(&reason);
-                    return Err(BootstrapError::Refused(reason));
-                }
+                Ok(JoinAnswer::Refused { reason }) => return Err(self.publish_refusal(reason)),
                 Ok(JoinAnswer::Learner) => "a learner, catching up".to_owned(),
                 Ok(JoinAnswer::NotLeader { .. }) => "a learner; the leader is unknown".to_owned(),
                 Ok(JoinAnswer::Busy { reason }) => format!("a learner, not promoted yet: {reason}"),

@@ -16,9 +16,9 @@ pub struct JoinView<'a> {
     pub leader: u64,
     /// Names in the leader's peer list.
     pub peer_names: &'a [String],
-    /// The effective members, learners included.
+    /// The voters and learners of the latest membership in the log, which may be uncommitted.
     pub members: &'a [Member],
-    /// A membership change is in progress: joint, or not committed.
+    /// True while a membership change has started, and its last step is uncommitted.
     pub is_changing: bool,
     /// Members that answered the leader within the longest election timeout, and the leader itself.
     pub reachable: &'a [u64],

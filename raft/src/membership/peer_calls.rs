@@ -21,7 +21,7 @@ impl Peers for PeerCalls {
     }
 
     async fn status(&self, peer: &Peer) -> Result<PeerAnswer, AskError> {
-        peer_answer(self.0.peer_statuses.ask(&peer.addr).await?)
+        peer_answer_from_wire(self.0.peer_statuses.ask(&peer.addr).await?)
     }
 
     async fn promise(&self, peer: &Peer, promise: &Promise) -> Result<PromiseAnswer, AskError> {
@@ -110,7 +110,7 @@ pub(crate) fn promise_from_wire(promise: wire::BootstrapPromise) -> Result<Promi
 }
 
 /// Extracts the identity of a peer and the state of its disk from its status.
-pub(crate) fn peer_answer(status: wire::PeerStatusResponse) -> Result<PeerAnswer, AskError> {
+pub(crate) fn peer_answer_from_wire(status: wire::PeerStatusResponse) -> Result<PeerAnswer, AskError> {
     let state = if !status.cluster_id.is_empty() {
         PeerState::Member {
             cluster_id: cluster_id_from_wire(&status.cluster_id)?,

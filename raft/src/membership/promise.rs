@@ -101,6 +101,11 @@ impl Promise {
         self.founders.iter().map(|founder| founder.name.as_str())
     }
 
+    /// Returns true if the founders have exactly these names.
+    pub fn has_names(&self, sorted_names: &[String]) -> bool {
+        self.names().eq(sorted_names.iter().map(String::as_str))
+    }
+
     /// Id of the disk that is to be the member `name`.
     pub fn node_id_of(&self, name: &str) -> Option<u64> {
         self.founders.iter().find(|founder| founder.name == name).map(|founder| founder.node_id)

@@ -39,7 +39,7 @@ pub(crate) fn server(node: Node) -> AdminServer<AdminService> {
 }
 
 impl AdminService {
-    /// Proposes a command. Without a leader, the error tells what to do.
+    /// Proposes a command. If the cluster has no leader, the error has advice for the operator.
     async fn propose(&self, command: Command, deadline: Option<Instant>) -> Result<CommittedCommand, Status> {
         let Inner { context, membership, .. } = &*self.node.inner;
         self.node.propose_until(command, deadline).await.map_err(|error| {
@@ -114,14 +114,14 @@ impl AdminService {
 }
 
 /// Lists up to [`MAX_TENANT_MODELS`] distinct pairs of tenant and model, in alphabetical order.
-fn tenant_models(replicas: impl Iterator<Item = prefixd_index::engine::ReplicaId>) -> Vec<wire::TenantModel> {
+fn sorted_tenant_models(replicas: impl Iterator<Item = prefixd_index::engine::ReplicaId>) -> Vec<wire::TenantModel> {
     let distinct: BTreeSet<(String, String)> = replicas.map(|id| (id.tenant, id.model)).collect();
     distinct.into_iter().take(MAX_TENANT_MODELS).map(|(tenant, model)| wire::TenantModel { tenant, model }).collect()
 }
 
 /// Lists the tenants and models in the index, followed by those that have only replicas `without_events`.
 fn all_tenant_models(view: &View, without_events: &[wire::ListedReplica]) -> Vec<wire::TenantModel> {
-    let mut pairs = tenant_models(view.replicas().into_iter().map(|replica| replica.id));
+    let mut pairs = sorted_tenant_models(view.replicas().into_iter().map(|replica| replica.id));
     for pair in without_events.iter().filter_map(|replica| replica.of.as_ref()) {
         if pairs.len() < MAX_TENANT_MODELS && !pairs.contains(pair) {
             pairs.push(pair.clone());
@@ -145,14 +145,12 @@ impl Admin for AdminService {
             Some(index) => self.node.digest_at(index).map(|digest| (index, digest)),
             None => self.node.latest_digest(),
         };
-        let (index, digest) = known.ok_or_else(|| {
-            let status = self.node.status();
-            Status::not_found(format!(
-                "the digest at {} is not known on this node, which has applied {}",
-                requested.unwrap_or(status.applied_index),
-                status.applied_index
-            ))
-        })?;
+        let Some((index, digest)) = known else {
+            let applied = self.node.status().applied_index;
+            let index = requested.unwrap_or(applied);
+            let message = format!("the digest at {index} is not known on this node, which has applied {applied}");
+            return Err(Status::not_found(message));
+        };
         Ok(Response::new(wire::DigestResponse { index, digest: digest.to_be_bytes().to_vec() }))
     }
 
@@ -209,7 +207,7 @@ impl Admin for AdminService {
     }
 
     /// Lists the replicas of a tenant and model. Replicas that send no KV cache events aren't in the index, and are
-    /// listed separately.
+    /// listed separately. The response also names the tenants and models that have registered engines.
     async fn list_replicas(
         &self,
         request: Request<wire::ListReplicasRequest>,
@@ -217,8 +215,8 @@ impl Admin for AdminService {
         let wire::ListReplicasRequest { tenant, model } = request.into_inner();
         let view = self.node.view();
         let state = view.cache_state(&tenant, &model);
-        let with_engines = tenant_models(view.engines().into_iter().map(|entry| entry.engine.registration.id));
-        let mut without_events = self.node.listed_replicas();
+        let with_engines = sorted_tenant_models(view.engines().into_iter().map(|entry| entry.engine.registration.id));
+        let mut without_events = self.node.replicas_without_events();
         // A request without a tenant asks which tenants and models exist.
         let with_replicas = if tenant.is_empty() { all_tenant_models(&view, &without_events) } else { Vec::new() };
         without_events.retain(|replica| replica.of.as_ref().is_some_and(|of| of.tenant == tenant && of.model == model));
@@ -340,9 +338,9 @@ impl Admin for AdminService {
 
     async fn recover(&self, request: Request<wire::RecoverRequest>) -> Result<Response<wire::RecoverResponse>, Status> {
         let line = audit_with_message("Recover", &request);
-        let requested = self.node.request_recovery(request.into_inner()).await;
-        let requested = requested.map_err(|error| Status::failed_precondition(error.to_string()));
-        line.finish_call(requested).map(Response::new)
+        let recovery = self.node.request_recovery(request.into_inner()).await;
+        let result = recovery.map_err(|error| Status::failed_precondition(error.to_string()));
+        line.finish_call(result).map(Response::new)
     }
 
     async fn backup(&self, request: Request<wire::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {

@@ -77,7 +77,7 @@ impl Node {
         findings
     }
 
-    /// Returns the extension, or the status for a call that needs it.
+    /// Returns the extension through which the router answers admin calls, or the error for such a call.
     pub(super) fn admin_extension(&self) -> Result<Arc<dyn AdminExtension>, Status> {
         match self.inner.admin_extension.get() {
             None => Err(Status::unavailable("the node is starting")),
@@ -89,14 +89,15 @@ impl Node {
     }
 
     /// The replicas that the extension knows, but that aren't in the index because they send no events.
-    pub(super) fn listed_replicas(&self) -> Vec<wire::ListedReplica> {
+    pub(super) fn replicas_without_events(&self) -> Vec<wire::ListedReplica> {
         self.admin_extension().map(|extension| extension.listed_replicas()).unwrap_or_default()
     }
 
     fn engine_counts(&self) -> wire::EngineCounts {
-        let listed = self.listed_replicas();
-        let events_off = listed.iter().filter(|replica| replica.supports_events).count() as u64;
-        let mut counts = wire::EngineCounts { without_events: listed.len() as u64, events_off, ..Default::default() };
+        let replicas = self.replicas_without_events();
+        let without_events = replicas.len() as u64;
+        let events_off = replicas.iter().filter(|replica| replica.supports_events).count() as u64;
+        let mut counts = wire::EngineCounts { without_events, events_off, ..Default::default() };
         if let Ok(extension) = self.admin_extension() {
             counts.how_to_connect = extension.how_to_connect_engines().to_owned();
             counts.policies = extension.pool_policies();

@@ -47,7 +47,7 @@ pub(crate) fn start(inner: &Arc<Inner>) {
         log_recovery::run(inner.storage.clone()).boxed(),
         stall_detector::run(inner.storage.clone()).boxed(),
         stop_raft_without_disk(inner.context.clone()).boxed(),
-        watch_raft(inner.clone()).boxed(),
+        watch_raft_and_health(inner.clone()).boxed(),
         warn_while_index_is_full(inner.context.clone()).boxed(),
     ];
     for task in tasks {
@@ -74,7 +74,7 @@ async fn poll_peers_once(context: Arc<Context>) {
     let addrs: Vec<String> = context.peer_addrs().into_values().collect();
     let mut poll = std::pin::pin!(context.peer_statuses.poll(addrs.clone()));
     let is_late = tokio::time::timeout(POLL_INTERVAL, &mut poll).await.is_err();
-    update_disk_history(&context, &addrs);
+    merge_and_check_disk_history(&context, &addrs);
     context.record_running_peers();
     if is_late {
         // A later round uses the late answers.
@@ -84,7 +84,7 @@ async fn poll_peers_once(context: Arc<Context>) {
 
 /// Updates the history of the members' disks from the replication and from the peers' statuses. Fails this node if a
 /// peer rejects its disk.
-fn update_disk_history(context: &Context, addrs: &[String]) {
+fn merge_and_check_disk_history(context: &Context, addrs: &[String]) {
     let Some((me, _)) = context.raft() else { return };
     if let Some(metrics) = context.metrics() {
         context.disk_history.record_replication(&metrics);
@@ -94,7 +94,8 @@ fn update_disk_history(context: &Context, addrs: &[String]) {
             continue;
         }
         context.disk_history.merge(&status.disk_records);
-        if !status.disk_rejection.is_empty() {
+        let is_own_disk_rejected = !status.disk_rejection.is_empty();
+        if is_own_disk_rejected {
             context.fail(context.record_disk_rejection(&status.node_name, &status.disk_rejection).to_string());
         }
     }
@@ -103,14 +104,14 @@ fn update_disk_history(context: &Context, addrs: &[String]) {
 /// Stores the history of the members' disks. A restart of a peer is rare, and is stored at once. Other changes are
 /// stored every [`DISK_HISTORY_INTERVAL`].
 async fn store_disk_history(context: Arc<Context>) {
-    let mut last_attempt = context.disk_history.disks();
-    let mut last_attempt_at = Instant::now();
+    let mut attempted_disks = context.disk_history.disks();
+    let mut attempted_at = Instant::now();
     let mut ticker = Ticker::new(POLL_INTERVAL, &context.stopping);
     while ticker.tick().await {
         let Some((me, _)) = context.raft() else { continue };
         let disks = context.disk_history.disks();
-        let is_due = last_attempt_at.elapsed() >= DISK_HISTORY_INTERVAL && disks != last_attempt;
-        let has_restart = !have_same_starts(&disks, &last_attempt);
+        let is_due = attempted_at.elapsed() >= DISK_HISTORY_INTERVAL && disks != attempted_disks;
+        let has_restart = !have_same_starts(&disks, &attempted_disks);
         if !is_due && !has_restart {
             continue;
         }
@@ -120,8 +121,8 @@ async fn store_disk_history(context: Arc<Context>) {
         if let Err(error) = blocking(move || history.write(&path).map_err(io::Error::other)).await {
             tracing::debug!(%error, "the record of the peers' disks can't be stored");
         }
-        last_attempt = disks;
-        last_attempt_at = Instant::now();
+        attempted_disks = disks;
+        attempted_at = Instant::now();
     }
 }
 
@@ -156,7 +157,7 @@ async fn warn_while_index_is_full(context: Arc<Context>) {
 }
 
 /// Watches Raft for failures, new addresses, a new leader and a higher feature level, and updates the node's health.
-async fn watch_raft(inner: Arc<Inner>) {
+async fn watch_raft_and_health(inner: Arc<Inner>) {
     let context = &inner.context;
     let mut ticker = Ticker::new(TICK, &context.stopping);
     let mut had_ended = false;

@@ -36,13 +36,10 @@ pub(super) async fn propose_parameters(context: &Context, write: &WritePath, sum
     let current = &summary.meta;
     let max_bytes = lowest_max_bytes(context, current);
     let status = context.state.published.view.load().status();
+    // Weights that are in force must be withdrawn once the index has room again.
     let weights_matter = is_half_full(&status, max_bytes) || summary.has_weights;
     let memory_cap = if weights_matter && current.feature_level >= shares::FEATURE_LEVEL {
-        // Fails only if the apply thread has ended, which fails the whole node.
-        let Ok(mut measured) = context.state.measure().await else { return };
-        // The cap can't take anything from a tenant that has only stats or registrations.
-        measured.tenants.retain(|tenant| tenant.entries > 0);
-        measured.tenants.sort_unstable_by_key(|tenant| Reverse(tenant.bytes));
+        let Some(measured) = measure_tenants(context).await else { return };
         if let Some(weights) = new_weights(max_bytes, &measured) {
             write.propose_best_effort(Command::SetEntryWeights(weights)).await;
         }
@@ -57,6 +54,15 @@ pub(super) async fn propose_parameters(context: &Context, write: &WritePath, sum
     if wanted != *current || !summary.meta_was_set {
         write.propose_best_effort(Command::ClusterMeta(wanted)).await;
     }
+}
+
+/// Measures the tenants, largest first. Returns `None` if the apply thread has ended, which fails the whole node.
+async fn measure_tenants(context: &Context) -> Option<Measurement> {
+    let mut measured = context.state.measure().await.ok()?;
+    // The cap can't take anything from a tenant that has only stats or registrations.
+    measured.tenants.retain(|tenant| tenant.entries > 0);
+    measured.tenants.sort_unstable_by_key(|tenant| Reverse(tenant.bytes));
+    Some(measured)
 }
 
 /// The lowest memory limit of the index among all members.

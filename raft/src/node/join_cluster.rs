@@ -47,8 +47,8 @@ pub(crate) async fn run(inner: Arc<Inner>) {
         waiting: context.waiting.clone(),
     };
     let mut rng = StdRng::from_rng(&mut rand::rng());
-    // After a start on a full disk, the log opens later. The token is cancelled once it is open.
-    if context.stopping.run_until_cancelled(inner.storage.log_open.cancelled()).await.is_none() {
+    // After a start on a full disk, the log opens later.
+    if context.stopping.run_until_cancelled(inner.storage.wait_until_log_opened()).await.is_none() {
         return;
     }
     let outcome = context.stopping.run_until_cancelled(run_as_member(&inner, &bootstrapper, &mut rng)).await;

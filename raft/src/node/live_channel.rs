@@ -3,11 +3,11 @@
 //!
 //! | exchange | started with | answered by |
 //! |---|---|---|
-//! | a stream in both directions | [`Node::subscribe`] | the *publisher* |
-//! | a request with a streamed response | [`Node::call`] | a *responder* |
-//! | a request for a node's recent traffic | [`Node::activity_of`] | the *activity source* |
+//! | a stream in both directions | [`Node::subscribe`] | the *subscription handler* |
+//! | a request with a streamed response | [`Node::call`] | a *call handler* |
+//! | a request for a node's recent traffic | [`Node::activity_of`] | the *activity handler* |
 
-use crate::node::{Inner, Node};
+use crate::node::{Inner, Messages, Node};
 use crate::transport::channels::Purpose;
 use crate::transport::peer_error::PeerError;
 use crate::types::current_members;
@@ -20,8 +20,14 @@ use std::collections::BTreeMap;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-/// Messages in one direction. The stream ends when the connection fails.
-type Messages = BoxStream<'static, Bytes>;
+/// The members of a cluster, as seen from one of them.
+#[derive(Debug)]
+pub struct OtherMembers {
+    /// Node id of this node.
+    pub own_id: u64,
+    /// Names of the other members, by node id.
+    pub names: BTreeMap<u64, String>,
+}
 
 /// A failed call to another member.
 #[derive(Debug, thiserror::Error)]
@@ -40,34 +46,34 @@ pub enum MemberCallError {
 impl Node {
     /// Sets the function that serves a subscriber: it gets the subscriber's messages, and returns those of this node,
     /// or `None` to refuse. Only the first call has an effect.
-    pub fn set_publisher(&self, publisher: impl Fn(Messages) -> Option<Messages> + Send + Sync + 'static) {
-        _ = self.inner.publisher.set(Box::new(publisher));
+    pub fn set_subscription_handler(&self, handler: impl Fn(Messages) -> Option<Messages> + Send + Sync + 'static) {
+        _ = self.inner.subscription_handler.set(Box::new(handler));
     }
 
     /// Adds a function that answers calls of other members. It returns `None` for a call that it doesn't know.
-    pub fn add_responder(&self, responder: impl Fn(Bytes) -> Option<Messages> + Send + Sync + 'static) {
-        self.inner.responders.lock().push(Box::new(responder));
+    pub fn add_call_handler(&self, handler: impl Fn(Bytes) -> Option<Messages> + Send + Sync + 'static) {
+        self.inner.call_handlers.lock().push(Box::new(handler));
     }
 
     /// Sets the function that answers [`Node::activity_of`] on this node, or refuses with `None`. The function gets the
     /// node as an argument, because holding it would be a reference cycle. Only the first call has an effect.
-    pub fn set_activity_source(
+    pub fn set_activity_handler(
         &self,
-        source: impl Fn(Node) -> BoxFuture<'static, Option<Bytes>> + Send + Sync + 'static,
+        handler: impl Fn(Node) -> BoxFuture<'static, Option<Bytes>> + Send + Sync + 'static,
     ) {
-        _ = self.inner.activity_source.set(Box::new(source));
+        _ = self.inner.activity_handler.set(Box::new(handler));
     }
 
-    /// The id of this node, and the names of the other members by id; `None` while it belongs to no cluster.
-    pub fn other_members(&self) -> Option<(u64, BTreeMap<u64, String>)> {
+    /// Returns the other members, or `None` while this node belongs to no cluster.
+    pub fn other_members(&self) -> Option<OtherMembers> {
         let metrics = self.inner.context.metrics()?;
         let members = current_members(&metrics).into_iter();
         let mut names: BTreeMap<u64, String> = members.map(|member| (member.node_id, member.name)).collect();
         let is_member = names.remove(&metrics.id).is_some();
-        is_member.then_some((metrics.id, names))
+        is_member.then_some(OtherMembers { own_id: metrics.id, names })
     }
 
-    /// Subscribes to the publisher of a member, and sends it `requests`.
+    /// Subscribes to the messages of a member, and sends it `requests`.
     ///
     /// # Errors
     /// Raft isn't running on this node, or the member is unreachable or refuses the call.
@@ -77,7 +83,7 @@ impl Node {
         Ok(into_messages(subscribed.map_err(PeerError::from)?.into_inner()))
     }
 
-    /// Sends a message to the responders of a member. The answer may be large.
+    /// Sends a message to the call handlers of a member. The answer may be large.
     ///
     /// # Errors
     /// Raft isn't running on this node, or the member is unreachable or refuses the call.
@@ -87,7 +93,7 @@ impl Node {
         Ok(into_messages(answer.map_err(PeerError::from)?.into_inner()))
     }
 
-    /// Returns the answer of a member's activity source.
+    /// Returns the answer of a member's activity handler.
     ///
     /// # Errors
     /// Raft isn't running on this node, or the member is unreachable or refuses the call.
@@ -111,21 +117,21 @@ type ResponseFrames = BoxStream<'static, Result<Frame, Status>>;
 
 /// Serves a subscriber until this node stops. The caller must have checked the header in the first frame.
 pub(super) fn serve_subscriber(node: &Inner, requests: Streaming<Frame>) -> Result<ResponseFrames, Status> {
-    let publish = node.publisher.get().ok_or_else(no_handler)?;
-    let published = publish(into_messages(requests)).ok_or_else(no_handler)?;
+    let handler = node.subscription_handler.get().ok_or_else(no_handler)?;
+    let published = handler(into_messages(requests)).ok_or_else(no_handler)?;
     Ok(send_until_stopping(node, published))
 }
 
-/// Passes a call to the responders. The caller must have checked its header.
+/// Passes a call to the call handlers. The caller must have checked its header.
 pub(super) fn serve_call(node: &Inner, message: Bytes) -> Result<ResponseFrames, Status> {
-    let answer = node.responders.lock().iter().find_map(|respond| respond(message.clone()));
+    let answer = node.call_handlers.lock().iter().find_map(|handler| handler(message.clone()));
     Ok(send_until_stopping(node, answer.ok_or_else(no_handler)?))
 }
 
-/// Passes a call to the activity source. The caller must have checked its header.
+/// Passes a call to the activity handler. The caller must have checked its header.
 pub(super) async fn serve_activity(node: Node) -> Result<Frame, Status> {
-    let source = node.inner.activity_source.get().ok_or_else(no_handler)?;
-    source(node.clone()).await.map(frame).ok_or_else(no_handler)
+    let handler = node.inner.activity_handler.get().ok_or_else(no_handler)?;
+    handler(node.clone()).await.map(frame).ok_or_else(no_handler)
 }
 
 /// The error for a call that no handler accepts. Handlers are set during the start, and refuse calls during the stop.

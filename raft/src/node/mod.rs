@@ -30,7 +30,7 @@ use crate::context::Context;
 use crate::disk::storage::Storage;
 use crate::health::state::Health;
 use crate::membership::state::MembershipState;
-use crate::node_status::{NodeFigures, NodeStatus};
+use crate::node_status::{NodeStatus, WriteMetrics};
 use crate::recovery::backup::online::Restores;
 use crate::recovery::backup::take::Backups;
 use crate::state::change_history::HistoryPage;
@@ -79,25 +79,27 @@ pub(crate) struct Inner {
     pub(crate) finding_source: OnceLock<FindingSource>,
     /// Unset during the start, and `None` if the process has no extension. See [`Node::set_admin_extension`].
     pub(crate) admin_extension: OnceLock<Option<Weak<dyn AdminExtension>>>,
-    /// See [`Node::set_publisher`].
-    pub(crate) publisher: OnceLock<SubscriptionHandler>,
-    /// See [`Node::add_responder`].
-    pub(crate) responders: parking_lot::Mutex<Vec<PeerCallHandler>>,
-    /// See [`Node::set_activity_source`].
-    pub(crate) activity_source: OnceLock<RecentTrafficEncoder>,
+    /// See [`Node::set_subscription_handler`].
+    pub(crate) subscription_handler: OnceLock<SubscriptionHandler>,
+    /// See [`Node::add_call_handler`].
+    pub(crate) call_handlers: parking_lot::Mutex<Vec<CallHandler>>,
+    /// See [`Node::set_activity_handler`].
+    pub(crate) activity_handler: OnceLock<ActivityHandler>,
     /// Earliest time for the next page of any listing. See [`Node::list`].
     pub(crate) next_page_at: tokio::sync::Mutex<Instant>,
 }
 
+/// Messages to or from another member. The stream ends when the connection fails.
+type Messages = BoxStream<'static, Bytes>;
+
 /// Answers a call of another member, or returns `None` for an unknown call.
-pub(crate) type PeerCallHandler = Box<dyn Fn(Bytes) -> Option<BoxStream<'static, Bytes>> + Send + Sync>;
+pub(crate) type CallHandler = Box<dyn Fn(Bytes) -> Option<Messages> + Send + Sync>;
 
 /// Encodes the recent traffic of a node, or returns `None` to refuse the call.
-pub(crate) type RecentTrafficEncoder = Box<dyn Fn(Node) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
+pub(crate) type ActivityHandler = Box<dyn Fn(Node) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
 
 /// Maps a subscriber's messages to this node's messages, or returns `None` to refuse the subscriber.
-pub(crate) type SubscriptionHandler =
-    Box<dyn Fn(BoxStream<'static, Bytes>) -> Option<BoxStream<'static, Bytes>> + Send + Sync>;
+pub(crate) type SubscriptionHandler = Box<dyn Fn(Messages) -> Option<Messages> + Send + Sync>;
 
 /// Returns the current findings of the components around the Raft node.
 pub(crate) type FindingSource = Box<dyn Fn() -> Vec<Finding> + Send + Sync>;
@@ -173,7 +175,7 @@ impl Node {
             return Err(deltas);
         }
         // `Node::stop` takes this lock before it drains the queues, so it can't miss a write that is accepted here.
-        let _acknowledging_early = self.inner.write.acknowledging_early.read();
+        let _acknowledging_early = self.inner.write.early_ack_guard();
         if self.is_stopping() {
             return Err(deltas);
         }
@@ -385,8 +387,8 @@ impl Node {
     }
 
     /// Latencies and counts of writes and evictions, which are not in [`Node::status`].
-    pub fn figures(&self) -> NodeFigures {
-        NodeFigures {
+    pub fn write_metrics(&self) -> WriteMetrics {
+        WriteMetrics {
             fsync: self.inner.storage.log_callbacks.fsync.lock().clone(),
             proposal: self.inner.write.proposal_latency(),
             early_acks: self.inner.write.queues().early_acks().count(),

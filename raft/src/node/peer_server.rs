@@ -48,7 +48,28 @@ fn raft_ended(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("Raft has ended on this node: {error}"))
 }
 
+/// Fails unless this node and the caller each support the feature level that the other has applied.
+fn check_feature_levels(header: &wire::PeerHeader, own_level: u32, own_max: u32) -> Result<(), Status> {
+    if header.feature_level > own_max {
+        return Err(Status::failed_precondition(format!(
+            "feature level mismatch: the cluster is at {}, this node reads up to {own_max}",
+            header.feature_level
+        )));
+    }
+    if header.feature_max < own_level {
+        return Err(Status::failed_precondition(format!(
+            "feature level mismatch: the cluster is at {own_level}, the caller reads up to {}",
+            header.feature_max
+        )));
+    }
+    Ok(())
+}
+
 impl NodeService {
+    fn raft_not_running(&self) -> Status {
+        Status::unavailable(self.node.context.no_raft_reason())
+    }
+
     /// Checks the header of a request and returns the running Raft instance.
     fn admit(&self, header: Option<&wire::PeerHeader>) -> Result<Raft, Status> {
         let context = &self.node.context;
@@ -65,27 +86,14 @@ impl NodeService {
                 context.config.node_name,
             )));
         }
-        let (me, raft) = context.raft().ok_or_else(|| Status::unavailable(context.no_raft_reason()))?;
+        let (me, raft) = context.raft().ok_or_else(|| self.raft_not_running())?;
         if header.to != me.node_id {
             return Err(Status::failed_precondition(format!(
                 "node mismatch: the request is for node id {}, this disk is {}",
                 header.to, me.node_id
             )));
         }
-        let own_max = context.config.feature_max;
-        if header.feature_level > own_max {
-            return Err(Status::failed_precondition(format!(
-                "feature level mismatch: the cluster is at {}, this node reads up to {own_max}",
-                header.feature_level
-            )));
-        }
-        let level = me.feature_level.load(Ordering::Relaxed);
-        if header.feature_max < level {
-            return Err(Status::failed_precondition(format!(
-                "feature level mismatch: the cluster is at {level}, the caller reads up to {}",
-                header.feature_max
-            )));
-        }
+        check_feature_levels(header, me.feature_level.load(Ordering::Relaxed), context.config.feature_max)?;
         Ok(raft)
     }
 
@@ -207,8 +215,7 @@ impl Node for NodeService {
         &self,
         request: Request<Streaming<wire::AppendEntriesRequest>>,
     ) -> Result<Response<Self::StreamAppendStream>, Status> {
-        let context = &self.node.context;
-        let (_, raft) = context.raft().ok_or_else(|| Status::unavailable(context.no_raft_reason()))?;
+        let (_, raft) = self.node.context.raft().ok_or_else(|| self.raft_not_running())?;
         Ok(Response::new(serve_append_stream(Self { node: self.node.clone() }, &raft, request.into_inner())))
     }
 
@@ -235,16 +242,15 @@ impl Node for NodeService {
         request: Request<Streaming<wire::SnapshotChunk>>,
     ) -> Result<Response<wire::InstallSnapshotResponse>, Status> {
         let mut chunks = request.into_inner();
-        let head =
-            chunks.message().await?.and_then(|chunk| chunk.head).ok_or_else(|| invalid_field("snapshot head"))?;
+        let head = chunks.message().await?.and_then(|chunk| chunk.head);
+        let head = head.ok_or_else(|| invalid_field("snapshot head"))?;
         let raft = self.admit(head.header.as_ref())?;
         let vote = vote_from_wire(head.vote).ok_or_else(|| invalid_field("vote"))?;
         self.check_disk_space()?;
         let _one_at_a_time = self.node.storage.receive_lock.lock().await;
         let store = self.node.storage.snapshots.clone();
         let context = &self.node.context;
-        let cluster_id =
-            context.identity.get().ok_or_else(|| Status::unavailable(context.no_raft_reason()))?.cluster_id;
+        let cluster_id = context.identity.get().ok_or_else(|| self.raft_not_running())?.cluster_id;
         let file = snapshot_codec::receive(store, cluster_id, &head.manifest, chunks)
             .await
             .map_err(|error| Status::aborted(format!("the snapshot was rejected: {error}")))?;

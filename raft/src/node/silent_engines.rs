@@ -57,11 +57,7 @@ fn accepts_reports(context: &Context) -> bool {
 /// active engine never expire.
 fn silence_timeout(context: &Context) -> Duration {
     let timeout = context.config.timing.replica_timeout;
-    if timeout.is_zero() {
-        Duration::from_micros(context.state.published.summary().meta.default_ttl_us)
-    } else {
-        timeout
-    }
+    timeout.unwrap_or_else(|| Duration::from_micros(context.state.published.summary().meta.default_ttl_us))
 }
 
 fn find_silent(view: &View, now_us: u64, timeout: Duration) -> Vec<SilentEngine> {

@@ -162,20 +162,21 @@ fn assemble(
     });
     let health = Arc::new(Health::new(membership.clone(), write.clone(), storage.clone()));
     let backups = Backups::new(context.clone());
+    let restores = Restores::new(write.clone());
     Ok(Inner {
         context,
         membership,
-        restores: Restores::new(Arc::clone(&write)),
         write,
         backups,
+        restores,
         storage,
         health,
         recovery_request: watch::Sender::new(None),
         finding_source: OnceLock::new(),
         admin_extension: OnceLock::new(),
-        publisher: OnceLock::new(),
-        responders: parking_lot::Mutex::default(),
-        activity_source: OnceLock::new(),
+        subscription_handler: OnceLock::new(),
+        call_handlers: parking_lot::Mutex::default(),
+        activity_handler: OnceLock::new(),
         next_page_at: tokio::sync::Mutex::new(tokio::time::Instant::now()),
     })
 }

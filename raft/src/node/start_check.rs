@@ -7,7 +7,7 @@ use crate::membership::other_cluster::detect_other_cluster;
 use crate::node::Inner;
 use crate::state::snapshot_codec::blocking;
 use crate::transport::disk_history::DiskState;
-use crate::types::{Membership, Payload, members_to_wire};
+use crate::types::{Membership, Payload, members_of};
 use futures::StreamExt;
 use prefixd_proto::node::PeerStatusResponse;
 use prefixd_storage::{LogStore, RejoinHelp};
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// Interval of the checks while the peers form another cluster.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Log records read at a time, in bytes.
+/// Number of bytes that are read from the log at a time.
 const READ_BYTES: usize = 8 << 20;
 
 /// This node must not start Raft with its data directory.
@@ -102,8 +102,8 @@ async fn member_addrs(inner: &Inner) -> io::Result<BTreeMap<String, String>> {
     let summary = context.state.published.summary();
     let first_unapplied = summary.applied.map_or(0, |pos| pos.index + 1);
     let membership = blocking(move || last_membership(&*log, first_unapplied, summary.membership)).await?;
-    let members = members_to_wire(&membership).into_iter().map(|member| {
-        let addr = context.dialer.addr(&member.name, &member.node_addr);
+    let members = members_of(&membership).into_iter().map(|member| {
+        let addr = context.dialer.addr(&member.name, &member.addr);
         (member.name, addr)
     });
     let listed = context.config.peers.iter().map(|peer| (peer.name.clone(), peer.addr.clone()));

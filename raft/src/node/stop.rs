@@ -106,7 +106,7 @@ impl Inner {
         let context = &self.context;
         context.stopping.cancel();
         // Waits for the calls of `Node::submit_early` in progress. Later calls see that the node is stopping.
-        drop(self.write.acknowledging_early.write());
+        self.write.wait_for_early_ack_guards();
         let Some((me, raft)) = context.raft() else {
             context.stopped.cancel();
             return;

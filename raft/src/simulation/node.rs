@@ -318,7 +318,8 @@ impl Node {
         // Its error is known: the log failed.
         let _ended = self.raft().shutdown().await;
         loop {
-            if !self.instance.lock().unwrap().cancel() {
+            self.instance.lock().unwrap().cancel();
+            if self.instance.lock().unwrap().is_released() {
                 return;
             }
             executor::sleep(Duration::from_millis(5)).await;

@@ -59,6 +59,7 @@ pub(crate) struct SnapshotPoint {
 impl SnapshotPoint {
     /// Begins a snapshot of an index that isn't owned by the thread, with the given log position and membership.
     pub(crate) fn of_index(index: &mut Index, at: LogPos, membership: Membership) -> Self {
+        // Nothing is applied to such an index meanwhile, so the number of changed entries needs no limit.
         let SnapshotInfo { digest, time_us, totals } = index.begin_snapshot(usize::MAX);
         let feature_level = index.meta().feature_level;
         Self { id: None, at: Some(at), membership_at: Some(at), membership, digest, time_us, totals, feature_level }
@@ -151,11 +152,16 @@ pub(crate) struct Measurement {
 pub(crate) struct RaftInstanceGuard(Weak<CancellationToken>);
 
 impl RaftInstanceGuard {
-    /// Tells the instance to stop. Returns false once none of its tasks holds an [`ApplyHandle`].
-    pub(crate) fn cancel(&self) -> bool {
-        let Some(instance) = self.0.upgrade() else { return false };
-        instance.cancel();
-        true
+    /// Tells the instance to stop.
+    pub(crate) fn cancel(&self) {
+        if let Some(instance) = self.0.upgrade() {
+            instance.cancel();
+        }
+    }
+
+    /// True once none of the instance's tasks holds an [`ApplyHandle`].
+    pub(crate) fn is_released(&self) -> bool {
+        self.0.strong_count() == 0
     }
 }
 
@@ -333,10 +339,7 @@ impl ApplyThread {
             second_index_bytes: limits.second_index_bytes(),
             queue,
         };
-        if let Some(pos) = thread.state.applied {
-            thread.remember_digest(pos.index);
-            thread.published.changes.reset(pos.index);
-        }
+        thread.reset_history();
         thread.publish();
         thread
     }
@@ -429,19 +432,19 @@ impl ApplyThread {
     }
 
     /// Compares the leader's `digest` at a log index with that of this node, if it is still kept.
-    fn audit(&mut self, index: u64, digest: u128) {
-        if let Some(ours) = self.published.digest_at(index)
+    fn audit(&mut self, log_index: u64, digest: u128) {
+        if let Some(ours) = self.published.digest_at(log_index)
             && ours != digest
         {
             tracing::error!(
-                index,
+                index = log_index,
                 ours = format!("{ours:032x}"),
                 leader = format!("{digest:032x}"),
                 "the index of this node has diverged from the leader's (their digests differ) and gives wrong answers; \
                  move its data directory away and start it empty with --bootstrap=never"
             );
             self.counters.audit_mismatches += 1;
-            self.counters.last_mismatch = Some(index);
+            self.counters.last_mismatch = Some(log_index);
         }
     }
 
@@ -474,12 +477,21 @@ impl ApplyThread {
         }
     }
 
-    fn remember_digest(&self, index: u64) {
+    /// Restarts the published digests and changes at the last applied log entry.
+    fn reset_history(&self) {
+        self.published.digests.lock().clear();
+        if let Some(pos) = self.state.applied {
+            self.remember_digest(pos.index);
+            self.published.changes.reset(pos.index);
+        }
+    }
+
+    fn remember_digest(&self, log_index: u64) {
         let mut digests = self.published.digests.lock();
         if digests.len() == MAX_DIGESTS {
             digests.pop_front();
         }
-        digests.push_back((index, self.state.index.digest()));
+        digests.push_back((log_index, self.state.index.digest()));
     }
 
     fn begin_snapshot(&mut self, preimage_limit: usize) -> SnapshotPoint {
@@ -555,11 +567,7 @@ impl ApplyThread {
         self.state = if self.has_room_for_second_index() { load()? } else { self.load_in_place(load)? };
         self.snapshot_id = None;
         self.counters.meta_was_set = true;
-        self.published.digests.lock().clear();
-        if let Some(pos) = self.state.applied {
-            self.remember_digest(pos.index);
-            self.published.changes.reset(pos.index);
-        }
+        self.reset_history();
         self.published.view.store(Arc::new(self.state.index.view()));
         self.publish();
         Ok(())
@@ -596,11 +604,8 @@ mod tests {
             point: &SnapshotPoint,
             max_entries: usize,
         ) -> Result<TimedSlice, SliceError> {
-            let (reply, receive) = oneshot::channel();
             let id = point.id.ok_or(SliceError::Aborted)?;
-            let job = Job::NextSlice { id, max_entries, reply };
-            self.jobs.send(job).await.map_err(|_| SliceError::ThreadEnded)?;
-            receive.await.map_err(|_| SliceError::ThreadEnded)?
+            self.call(|reply| Job::NextSlice { id, max_entries, reply }).await.map_err(|_| SliceError::ThreadEnded)?
         }
     }
 
@@ -622,7 +627,8 @@ mod tests {
             state.index.apply(1, &StampedCommand { stamp_us: 1, command: Command::Probe(probe) });
             let limits = Limits { memory_bytes, ..Limits::default() };
             let handle = ApplyHandle::start(state, &limits, |_| {}).expect("a thread can be started");
-            assert!(handle.install(|| Err(io::Error::other("damaged"))).await.is_err());
+            let error = handle.install(|| Err(io::Error::other("damaged"))).await.expect_err("the load fails");
+            assert_eq!(error.to_string(), "damaged");
             assert_eq!(handle.published.view.load().status().totals.entries, expected_entries);
             assert_eq!(handle.begin_snapshot(1).await.is_ok(), expected_entries > 0, "a lost state has no snapshot");
         }

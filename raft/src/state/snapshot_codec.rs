@@ -145,8 +145,12 @@ fn handle_unreadable(store: Option<&SnapshotStore>, generation: &Arc<Generation>
 }
 
 /// Sets aside `generation`, and then older generations until the latest is intact. Returns their number. Blocking.
-pub(crate) fn set_aside(store: &SnapshotStore, generation: &Arc<Generation>, why: &str) -> Result<u64, SnapshotError> {
-    let bad = store.set_aside(generation, why)?;
+pub(crate) fn set_aside(
+    store: &SnapshotStore,
+    generation: &Arc<Generation>,
+    reason: &str,
+) -> Result<u64, SnapshotError> {
+    let bad = store.set_aside(generation, reason)?;
     log_set_aside(&bad);
     Ok(bad.len() as u64)
 }
@@ -174,9 +178,8 @@ pub(crate) fn load<E: Into<BoxError>>(
     hash_seed: u64,
 ) -> io::Result<Index> {
     let mut loader = SnapshotLoader::new(hash_seed);
-    for record in records {
-        let record = decode_record(&record.map_err(invalid_data)?)?;
-        loader.push(record).map_err(invalid_data)?;
+    for record in decode_records(records) {
+        loader.push(record?).map_err(invalid_data)?;
     }
     loader.finish(manifest.last.map_or(0, |pos| pos.index), manifest.digest).map_err(invalid_data)
 }
@@ -187,9 +190,8 @@ pub(crate) fn verify_digest<E: Into<BoxError>>(
     expected: u128,
 ) -> io::Result<()> {
     let mut digest = RecordDigest::default();
-    for record in records {
-        let record = decode_record(&record.map_err(invalid_data)?)?;
-        digest.push(&record).map_err(invalid_data)?;
+    for record in decode_records(records) {
+        digest.push(&record?).map_err(invalid_data)?;
     }
     let found = digest.finish();
     if found != expected {
@@ -218,6 +220,12 @@ pub(crate) fn decode_record(bytes: &[u8]) -> io::Result<SnapshotRecord> {
     codec::decode_within(RECORD_MAGIC, VERSION..=VERSION, bytes, MAX_RECORD_BYTES).map_err(invalid_data)
 }
 
+fn decode_records<E: Into<BoxError>>(
+    records: impl IntoIterator<Item = Result<Vec<u8>, E>>,
+) -> impl Iterator<Item = io::Result<SnapshotRecord>> {
+    records.into_iter().map(|record| decode_record(&record.map_err(invalid_data)?))
+}
+
 /// Makes a written snapshot the latest generation, if its digest is that of the manifest. Blocking.
 pub(crate) fn publish(writer: SnapshotWriter, manifest: SnapshotManifest) -> io::Result<SnapshotFile> {
     let expected = manifest.digest;
@@ -239,7 +247,7 @@ pub(crate) fn manifest(cluster_id: u128, point: &SnapshotPoint, record_count: u6
     })
 }
 
-/// Receives the chunks after the first, which had the `manifest`, and stores them as a generation.
+/// Receives the chunks after the first, which had the manifest, and stores them as a generation.
 ///
 /// # Errors
 /// The cluster, the number of records, a checksum or the digest is wrong; the stream fails or stalls for
@@ -247,10 +255,10 @@ pub(crate) fn manifest(cluster_id: u128, point: &SnapshotPoint, record_count: u6
 pub(crate) async fn receive<E: Into<BoxError>>(
     store: Arc<SnapshotStore>,
     cluster_id: u128,
-    manifest: &[u8],
+    wire_manifest: &[u8],
     mut chunks: impl Stream<Item = Result<wire::SnapshotChunk, E>> + Unpin,
 ) -> io::Result<SnapshotFile> {
-    let manifest = decode_manifest(manifest)?;
+    let manifest = decode_manifest(wire_manifest)?;
     if manifest.cluster_id != cluster_id {
         return Err(invalid_data(Mismatch::Cluster { found: manifest.cluster_id }));
     }

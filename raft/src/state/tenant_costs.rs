@@ -55,8 +55,7 @@ impl TenantCosts {
     pub(crate) fn record(&mut self, batches: &[Batch], began_us: u64, now_us: u64) {
         let mut blocks_by_tenant: BTreeMap<&str, f64> = BTreeMap::new();
         for delta in batches.iter().flat_map(|batch| &batch.deltas) {
-            let (tenant, ..) = delta.names();
-            *blocks_by_tenant.entry(tenant).or_default() += cost_in_blocks(delta) as f64;
+            *blocks_by_tenant.entry(delta.tenant()).or_default() += cost_in_blocks(delta) as f64;
         }
         let entry_us = now_us.saturating_sub(began_us) as f64;
         let estimated_us: f64 =
@@ -64,7 +63,7 @@ impl TenantCosts {
         // Each delta has a cost, so `estimated_us` is above 0 in this loop.
         for (tenant, blocks) in blocks_by_tenant {
             let took_us = entry_us * blocks * self.us_per_block(tenant) / estimated_us;
-            if let Some(work) = self.decayed_work(tenant, now_us) {
+            if let Some(work) = self.mark_active(tenant, now_us) {
                 work.blocks += blocks;
                 work.took_us += took_us;
             }
@@ -73,7 +72,7 @@ impl TenantCosts {
 
     /// Records that this node submits blocks of a tenant.
     pub(crate) fn record_own(&mut self, tenant: &str, blocks: u64, now_us: u64) {
-        if let Some(work) = self.decayed_work(tenant, now_us) {
+        if let Some(work) = self.mark_active(tenant, now_us) {
             work.own_blocks += blocks as f64;
         }
     }
@@ -97,13 +96,16 @@ impl TenantCosts {
         self.tenants.len() > own_records
     }
 
-    /// Prunes inactive tenants if that is due, and returns the work of `tenant` as of `now_us`. Adds an unknown tenant,
-    /// or returns `None` if there is no room for it.
-    fn decayed_work(&mut self, tenant: &str, now_us: u64) -> Option<&mut Work> {
+    fn prune_if_due(&mut self, now_us: u64) {
         if now_us >= self.pruned_at_us + PRUNE_INTERVAL_US {
             self.tenants.retain(|_, work| now_us < work.updated_at_us + ACTIVE_US);
             self.pruned_at_us = now_us;
         }
+    }
+
+    /// Returns the tenant's work as of `now_us`, or `None` if the tenant is new and there is no room for it.
+    fn mark_active(&mut self, tenant: &str, now_us: u64) -> Option<&mut Work> {
+        self.prune_if_due(now_us);
         if !self.tenants.contains_key(tenant) && self.tenants.len() < MAX_TENANTS {
             self.tenants.insert(tenant.to_owned(), Work::default());
         }

@@ -14,7 +14,7 @@ use prefixd_proto::node as wire;
 use prefixd_storage::{LogPos, PeerDisk};
 use std::collections::BTreeMap;
 
-/// Latest known state of the disks, by node id.
+/// One *record* for each disk, with its latest known state, by node id.
 #[derive(Debug, Default)]
 pub(crate) struct DiskHistory(Mutex<BTreeMap<u64, PeerDisk>>);
 
@@ -35,17 +35,18 @@ pub(crate) struct DiskState {
     pub(crate) is_starting: bool,
 }
 
-/// The evidence that a disk is an outdated copy. `known` is from the history, and `stored` from the disk.
+/// The evidence that a disk is an outdated copy. `known` is the term or log index in the history, and `found` the
+/// one on the disk.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OutdatedDisk {
     #[error("it is an older copy of a disk that was started {starts} times, or another process runs with a copy of it")]
     MissedStart { starts: u64 },
-    #[error("it is an older copy: the disk has voted in term {known}, but this one only up to term {stored}")]
-    LostVote { known: u64, stored: u64 },
+    #[error("it is an older copy: the disk has voted in term {known}, but this one only up to term {found}")]
+    LostVote { known: u64, found: u64 },
     #[error(
-        "it is an older copy: the disk has acknowledged the committed log entry {known}, but this one ends at {stored}"
+        "it is an older copy: the disk has acknowledged the committed log entry {known}, but this one ends at {found}"
     )]
-    LostEntries { known: u64, stored: u64 },
+    LostEntries { known: u64, found: u64 },
 }
 
 impl DiskHistory {
@@ -59,12 +60,12 @@ impl DiskHistory {
             return Err(OutdatedDisk::MissedStart { starts: record.incarnation });
         }
         if disk.is_starting && disk.vote_term < record.vote_term {
-            return Err(OutdatedDisk::LostVote { known: record.vote_term, stored: disk.vote_term });
+            return Err(OutdatedDisk::LostVote { known: record.vote_term, found: disk.vote_term });
         }
         // Positions compare by term and then by index, as in an election. `None`, an empty log, is the lowest.
         if disk.is_starting && disk.last < record.committed {
             let index = |pos: Option<LogPos>| pos.map_or(0, |pos| pos.index);
-            return Err(OutdatedDisk::LostEntries { known: index(record.committed), stored: index(disk.last) });
+            return Err(OutdatedDisk::LostEntries { known: index(record.committed), found: index(disk.last) });
         }
         record.incarnation = disk.incarnation;
         record.start_id = disk.start_id;

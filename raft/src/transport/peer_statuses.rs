@@ -36,7 +36,7 @@ pub(crate) struct PeerStatuses {
     dialer: Arc<Dialer>,
     /// Name of this node.
     node_name: String,
-    timeout: Duration,
+    base_timeout: Duration,
     latest: Mutex<BTreeMap<String, PeerSample>>,
     /// Addresses that have refused the connection of the latest request.
     refusing: Mutex<BTreeSet<String>>,
@@ -59,13 +59,19 @@ pub(crate) struct PeerSample {
     pub(crate) received_at: Instant,
 }
 
+impl PeerSample {
+    fn round_trip(&self) -> Duration {
+        self.received_at - self.asked_at
+    }
+}
+
 impl PeerStatuses {
-    /// `timeout` is the time limit of a request to a peer that usually answers at once.
-    pub(crate) fn new(dialer: Arc<Dialer>, node_name: String, timeout: Duration) -> Self {
+    /// `base_timeout` is the time limit of a request to a peer that usually answers at once.
+    pub(crate) fn new(dialer: Arc<Dialer>, node_name: String, base_timeout: Duration) -> Self {
         Self {
             dialer,
             node_name,
-            timeout,
+            base_timeout,
             latest: Mutex::default(),
             refusing: Mutex::default(),
             own_disk: Mutex::default(),
@@ -74,17 +80,16 @@ impl PeerStatuses {
 
     /// Asks the peer at an address for its status, and remembers it.
     pub(crate) async fn ask(&self, addr: &str) -> PeerStatusResult {
-        let round_trip =
-            self.latest.lock().get(addr).map_or(Duration::ZERO, |sample| sample.received_at - sample.asked_at);
-        let limit = self.timeout + (round_trip * ROUND_TRIP_FACTOR).min(POLL_TIMEOUT);
-        self.ask_with(addr, self.own_disk(), limit).await
+        let round_trip = self.latest.lock().get(addr).map_or(Duration::ZERO, PeerSample::round_trip);
+        let limit = self.base_timeout + (round_trip * ROUND_TRIP_FACTOR).min(POLL_TIMEOUT);
+        self.ask_and_record(addr, self.own_disk(), limit).await
     }
 
     fn own_disk(&self) -> Option<OwnDisk> {
         *self.own_disk.lock()
     }
 
-    async fn ask_with(&self, addr: &str, own_disk: Option<OwnDisk>, limit: Duration) -> PeerStatusResult {
+    async fn ask_and_record(&self, addr: &str, own_disk: Option<OwnDisk>, limit: Duration) -> PeerStatusResult {
         let asked_at = Instant::now();
         let request = wire::PeerStatusRequest {
             node_name: self.node_name.clone(),
@@ -141,6 +146,6 @@ impl PeerStatuses {
         // Polls omit the state of a starting disk. A delayed poll could arrive after this node has voted again, and the
         // peer would reject the disk as outdated.
         let own_disk = self.own_disk().filter(|own| !own.disk.is_starting);
-        futures::future::join_all(addrs.iter().map(|addr| self.ask_with(addr, own_disk, POLL_TIMEOUT))).await;
+        futures::future::join_all(addrs.iter().map(|addr| self.ask_and_record(addr, own_disk, POLL_TIMEOUT))).await;
     }
 }

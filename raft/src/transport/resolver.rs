@@ -49,7 +49,7 @@ struct Host {
     /// Result of the last successful lookup.
     resolved: Vec<SocketAddr>,
     /// The IP address from which the peer's last request came, with the port of the target.
-    source: Option<SocketAddr>,
+    request_source: Option<SocketAddr>,
     /// Address of the last connection.
     connected: Option<SocketAddr>,
     /// Address at which another node or program has answered.
@@ -69,10 +69,9 @@ struct FinishedLookup {
 /// A lookup that takes longer than [`SLOW_LOOKUP`].
 #[derive(Clone, Debug)]
 pub(crate) struct SlowLookup {
-    /// The target that was looked up.
-    pub(crate) name: String,
+    target: String,
     /// Time that the lookup took, or has taken so far.
-    pub(crate) duration: Duration,
+    duration: Duration,
     state: LookupState,
 }
 
@@ -84,12 +83,22 @@ enum LookupState {
 }
 
 impl Host {
+    fn new(target: &str) -> Self {
+        // An IP address resolves to itself, and is never looked up.
+        let resolved = Vec::from_iter(target.parse::<SocketAddr>().ok());
+        Self { resolved, ..Self::default() }
+    }
+
     /// The known addresses, with the suspect address last.
     fn addresses(&self) -> Vec<SocketAddr> {
         let mut addresses = self.resolved.clone();
-        addresses.extend(self.source);
+        addresses.extend(self.request_source);
         addresses.sort_by_key(|addr| Some(*addr) == self.suspect);
         addresses
+    }
+
+    fn is_lookup_due(&self, pause: Duration) -> bool {
+        self.pending_since.is_none() && self.last_lookup.as_ref().is_none_or(|last| last.ended.elapsed() >= pause)
     }
 
     fn finish_lookup(&mut self, started: Instant, result: io::Result<Vec<SocketAddr>>) {
@@ -112,16 +121,16 @@ impl Host {
 
     /// The last lookup if it was slow, or else the lookup in flight if it is slow.
     fn slow_lookup(&self, target: &str, now: Instant) -> Option<SlowLookup> {
-        let name = target.to_owned();
+        let target = target.to_owned();
         if let Some(last) = &self.last_lookup
             && last.duration > SLOW_LOOKUP
             && now.saturating_duration_since(last.ended) < REPORT_PERIOD
         {
             let state = last.error.clone().map_or(LookupState::Succeeded, LookupState::Failed);
-            return Some(SlowLookup { name, duration: last.duration, state });
+            return Some(SlowLookup { target, duration: last.duration, state });
         }
         let duration = now.saturating_duration_since(self.pending_since?);
-        (duration > SLOW_LOOKUP).then_some(SlowLookup { name, duration, state: LookupState::Pending })
+        (duration > SLOW_LOOKUP).then_some(SlowLookup { target, duration, state: LookupState::Pending })
     }
 }
 
@@ -143,7 +152,7 @@ impl Resolver {
         if let Some(port) = port
             && !is_ip_address(target)
         {
-            self.host(target).lock().source = Some(SocketAddr::new(ip.to_canonical(), port));
+            self.host(target).lock().request_source = Some(SocketAddr::new(ip.to_canonical(), port));
         }
     }
 
@@ -209,12 +218,7 @@ impl Resolver {
         if hosts.len() >= MAX_HOSTS && !hosts.contains_key(target) {
             hosts.clear();
         }
-        let new_host = || {
-            // An IP address resolves to itself, and is never looked up.
-            let resolved = Vec::from_iter(target.parse::<SocketAddr>().ok());
-            Arc::new(Mutex::new(Host { resolved, ..Host::default() }))
-        };
-        hosts.entry(target.to_owned()).or_insert_with(new_host).clone()
+        hosts.entry(target.to_owned()).or_insert_with(|| Arc::new(Mutex::new(Host::new(target)))).clone()
     }
 
     /// Starts a lookup, unless one is in flight or has ended within `pause`.
@@ -222,8 +226,7 @@ impl Resolver {
         let started = Instant::now();
         {
             let mut host = host.lock();
-            let is_recent = host.last_lookup.as_ref().is_some_and(|last| last.ended.elapsed() < pause);
-            if is_ip_address(target) || is_recent || host.pending_since.is_some() {
+            if is_ip_address(target) || !host.is_lookup_due(pause) {
                 return;
             }
             host.pending_since = Some(started);
@@ -251,7 +254,7 @@ pub(crate) fn finding(lookups: &[SlowLookup]) -> Option<Finding> {
         LookupState::Pending => format!("has had no answer for {seconds:.1} s"),
         LookupState::Succeeded => format!("took {seconds:.1} s"),
     };
-    let problem = format!("DNS is slow or down: the name lookup of {} {outcome}", slowest.name);
+    let problem = format!("DNS is slow or down: the name lookup of {} {outcome}", slowest.target);
     let fix = "check the name servers in /etc/resolv.conf; the known addresses of peers stay in use";
     Some(Finding::new(Severity::Degraded, codes::NAME_LOOKUPS_SLOW, problem, fix))
 }

@@ -65,7 +65,7 @@ pub(crate) struct EarlyAcks {
 
 #[derive(Default)]
 struct State {
-    last: EarlyAck,
+    last_ack: EarlyAck,
     open: BTreeMap<EarlyAck, Acceptance>,
     /// Open blocks by tenant, for the tenants that have any.
     open_blocks: BTreeMap<String, u64>,
@@ -85,8 +85,8 @@ impl State {
 
     /// Returns true if `delta` updates a hash that an open write evicts.
     ///
-    /// While the index still has the entry, such an update looks like a move to another tier, which may be acknowledged
-    /// early. It is applied after the eviction, however, and so adds an entry.
+    /// Such an update is applied after the eviction, so it adds an entry. The index can't reveal that: it still has the
+    /// entry, so the update looks like a move to another tier, which may be acknowledged early.
     fn restores_evicted_entry(&self, queue: usize, delta: &Delta) -> bool {
         let Delta::Update(update) = delta else { return false };
         for group in &update.entries {
@@ -110,11 +110,11 @@ impl EarlyAcks {
         now: Instant,
         default_ack: DefaultAck,
     ) -> Option<OpenWrite> {
-        let (tenant, ..) = deltas.first()?.names();
+        let tenant = deltas.first()?.tenant();
         let blocks = deltas.iter().map(counted_blocks).sum();
         let mut state = self.state.lock();
-        let open_blocks = state.open_blocks.get(tenant).unwrap_or(&0) + blocks;
-        if !state.commits_promptly(now) || open_blocks > MAX_OPEN_BLOCKS {
+        let new_open_blocks = state.open_blocks.get(tenant).unwrap_or(&0) + blocks;
+        if !state.commits_promptly(now) || new_open_blocks > MAX_OPEN_BLOCKS {
             return None;
         }
         let may_add_entries = default_ack == DefaultAck::Queued;
@@ -123,10 +123,10 @@ impl EarlyAcks {
         }
 
         let evictions: Vec<_> = deltas.iter().filter_map(|delta| Eviction::of(queue, delta)).collect();
-        let ack = EarlyAck(state.last.0 + 1);
-        state.last = ack;
+        let ack = EarlyAck(state.last_ack.0 + 1);
+        state.last_ack = ack;
         state.open.insert(ack, Acceptance { at: now, queue });
-        state.open_blocks.insert(tenant.to_owned(), open_blocks);
+        state.open_blocks.insert(tenant.to_owned(), new_open_blocks);
         for eviction in &evictions {
             state.open_evictions.insert(eviction.clone(), ack);
         }
@@ -165,7 +165,7 @@ impl EarlyAcks {
         state.open_blocks.retain(|_, blocks| *blocks > 0);
         let settled = match state.open.keys().next() {
             Some(oldest) => EarlyAck(oldest.0 - 1),
-            None => state.last,
+            None => state.last_ack,
         };
         self.settled_up_to.send_replace(settled);
     }
@@ -188,12 +188,12 @@ impl EarlyAcks {
 
     /// The latest early acknowledgment.
     pub(crate) fn last(&self) -> EarlyAck {
-        self.state.lock().last
+        self.state.lock().last_ack
     }
 
     /// Number of early acknowledgments so far.
     pub(crate) fn count(&self) -> u64 {
-        self.state.lock().last.0
+        self.state.lock().last_ack.0
     }
 
     /// Blocks whose write was acknowledged and then given up.

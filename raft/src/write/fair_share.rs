@@ -128,11 +128,14 @@ impl Lane {
     /// Takes as many deltas as fit into the window, and at least one if nothing is in flight.
     fn take_part(&mut self, window_us: f64, us_per_block: f64) -> Part {
         let mut part = Part::default();
-        while let Some(next) = self.waiting.front() {
+        while let Some(next) = self.waiting.pop_front() {
             let is_idle = self.parts_in_flight == 0 && part.deltas.is_empty();
             let blocks = part.blocks + cost_in_blocks(&next.pending.delta);
             let fits = self.in_flight_us + blocks as f64 * us_per_block <= window_us;
-            let Some(next) = self.waiting.pop_front_if(|_| is_idle || fits) else { break };
+            if !is_idle && !fits {
+                self.waiting.push_front(next);
+                break;
+            }
             part.push(next);
         }
         self.waiting_bytes -= part.bytes;
@@ -178,7 +181,7 @@ impl FairShare {
     pub(crate) fn submit(self: &Arc<Self>, deltas: Vec<PendingDelta>) -> BoxFuture<'static, SubmitResult> {
         let mut by_tenant: BTreeMap<String, Vec<PendingDelta>> = BTreeMap::new();
         for pending in deltas {
-            let (tenant, ..) = pending.delta.names();
+            let tenant = pending.delta.tenant();
             // Unlike `entry`, this copies the name only once for each tenant.
             match by_tenant.get_mut(tenant) {
                 Some(deltas) => deltas.push(pending),
@@ -193,8 +196,7 @@ impl FairShare {
     /// exceeds its window gets no early acknowledgment.
     pub(crate) fn try_submit_early(&self, deltas: Vec<Delta>) -> Result<EarlyAck, Vec<Delta>> {
         let Some(first) = deltas.first() else { return Err(deltas) };
-        let (tenant, ..) = first.names();
-        let tenant = tenant.to_owned();
+        let tenant = first.tenant().to_owned();
         let lanes = self.lanes.lock();
         if lanes.get(&tenant).is_some_and(Lane::has_waiting) {
             return Err(deltas);
@@ -207,7 +209,7 @@ impl FairShare {
 
     /// Bytes that wait or are in flight.
     pub(crate) fn pending_bytes(&self) -> usize {
-        *self.bytes_in_lanes.borrow() + self.queues.waiting_bytes()
+        *self.bytes_in_lanes.borrow() + self.queues.pending_bytes()
     }
 
     /// Waits until all submissions so far have been answered.

@@ -94,7 +94,7 @@ struct Shared {
     limits: IngestLimits,
     started_at: Instant,
     /// Size of the deltas that wait for their commit, whether queued or in flight.
-    waiting_bytes: AtomicUsize,
+    pending_bytes: AtomicUsize,
     /// Submissions that have no outcome yet.
     unanswered: watch::Sender<usize>,
     early_acks: EarlyAcks,
@@ -123,7 +123,7 @@ impl IngestQueues {
         let shared = Arc::new(Shared {
             limits,
             started_at: submitter.now(),
-            waiting_bytes: AtomicUsize::new(0),
+            pending_bytes: AtomicUsize::new(0),
             unanswered: watch::Sender::new(0),
             early_acks: EarlyAcks::default(),
         });
@@ -150,8 +150,8 @@ impl IngestQueues {
     }
 
     /// Bytes that wait or are in flight.
-    pub(crate) fn waiting_bytes(&self) -> usize {
-        self.shared.waiting_bytes.load(Ordering::Relaxed)
+    pub(crate) fn pending_bytes(&self) -> usize {
+        self.shared.pending_bytes.load(Ordering::Relaxed)
     }
 
     pub(crate) fn early_acks(&self) -> &EarlyAcks {
@@ -200,7 +200,7 @@ impl IngestQueues {
         let is_one_replica = deltas.iter().all(|delta| delta.names() == first.names());
         let bytes: usize = deltas.iter().map(estimated_bytes).sum();
         // Early acknowledgments leave room for the callers that wait.
-        let has_free_bytes = self.waiting_bytes() + bytes <= self.shared.limits.queue_bytes / EARLY_ACK_BYTES_DIVISOR;
+        let has_free_bytes = self.pending_bytes() + bytes <= self.shared.limits.queue_bytes / EARLY_ACK_BYTES_DIVISOR;
         let has_free_slots = self.queues[queue].submissions.capacity() > RESERVED_SUBMISSIONS;
         if !is_one_replica || !has_free_bytes || !has_free_slots {
             return Err(deltas);
@@ -213,7 +213,7 @@ impl IngestQueues {
         let (deltas, withdrawal) = PendingDelta::of_caller(deltas);
         // An acknowledged write is never withdrawn.
         withdrawal.disarm();
-        self.shared.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.shared.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.shared.unanswered.send_modify(|unanswered| *unanswered += 1);
         permit.send(Submission { deltas, bytes, caller: Caller::Acknowledged(write) });
         Ok(ack)
@@ -223,7 +223,7 @@ impl IngestQueues {
     fn enqueue(&self, deltas: Vec<PendingDelta>) -> Result<Vec<oneshot::Receiver<SubmitResult>>, SubmitError> {
         let by_queue = group_by_queue(deltas);
         let total_bytes: usize = by_queue.values().map(|group| group.bytes).sum();
-        let Shared { limits, waiting_bytes, unanswered, .. } = &*self.shared;
+        let Shared { limits, pending_bytes, unanswered, .. } = &*self.shared;
         let limit = limits.queue_bytes;
         if total_bytes > limit {
             return Err(Rejected::TooLarge { bytes: total_bytes, limit }.into());
@@ -233,8 +233,8 @@ impl IngestQueues {
             let permit = self.queues[*queue].submissions.try_reserve();
             permits.push(permit.map_err(|_| QueueFull::LocalSubmissions)?);
         }
-        if waiting_bytes.fetch_add(total_bytes, Ordering::Relaxed).saturating_add(total_bytes) > limit {
-            waiting_bytes.fetch_sub(total_bytes, Ordering::Relaxed);
+        if pending_bytes.fetch_add(total_bytes, Ordering::Relaxed).saturating_add(total_bytes) > limit {
+            pending_bytes.fetch_sub(total_bytes, Ordering::Relaxed);
             return Err(QueueFull::LocalBytes.into());
         }
         unanswered.send_modify(|unanswered| *unanswered += permits.len());
@@ -329,20 +329,18 @@ impl<C: CommandSubmitter> QueueTask<C> {
                 self.wait_until_due(write.accepted_at).await;
             }
             let mut batch = self.build_batch(first);
-            // Counting from the oldest acknowledgment bounds how late an acknowledged write can be applied.
-            let began = match batch.acknowledged.first() {
-                Some(write) => write.accepted_at,
-                None => self.submitter.now(),
-            };
-            let deadline = began + self.shared.limits.timeout;
+            let deadline = self.deadline_of(&batch);
             self.sequence += 1;
             let outcome = self.commit(&batch, deadline).await;
             if let Err(error) = &outcome
                 && !batch.acknowledged.is_empty()
             {
-                self.fail_queued_submissions(&mut batch, error);
+                // The queued submissions must fail too: their success would imply that the lost writes were committed.
+                self.drain_into(&mut batch);
+                let blocks = self.shared.early_acks.record_loss(&batch.acknowledged);
+                tracing::warn!(blocks, %error, "gave up acknowledged writes; their entries may be stale or missing");
             }
-            self.shared.waiting_bytes.fetch_sub(batch.bytes, Ordering::Relaxed);
+            self.shared.pending_bytes.fetch_sub(batch.bytes, Ordering::Relaxed);
             self.answer(batch, outcome, deadline);
         }
     }
@@ -388,6 +386,12 @@ impl<C: CommandSubmitter> QueueTask<C> {
         batch
     }
 
+    /// Counts the timeout from the oldest acknowledgment, which bounds how late an acknowledged write can be applied.
+    fn deadline_of(&self, batch: &PendingBatch) -> Instant {
+        let began = batch.acknowledged.first().map_or_else(|| self.submitter.now(), |write| write.accepted_at);
+        began + self.shared.limits.timeout
+    }
+
     /// Commits a batch, unless all its deltas are withdrawn.
     ///
     /// A withdrawal doesn't cancel a running attempt, so the batch counts against the limits until this returns.
@@ -413,9 +417,8 @@ impl<C: CommandSubmitter> QueueTask<C> {
         Ok(committed.index)
     }
 
-    /// Moves all queued submissions into a failed batch, and counts its acknowledged writes as lost. The queued
-    /// submissions must fail too, because their success would imply that the earlier writes were committed.
-    fn fail_queued_submissions(&mut self, batch: &mut PendingBatch, error: &SubmitError) {
+    /// Moves all queued submissions into `batch`, regardless of its size.
+    fn drain_into(&mut self, batch: &mut PendingBatch) {
         if let Some(carried_over) = self.carried_over.take() {
             batch.add(carried_over);
         }
@@ -425,8 +428,6 @@ impl<C: CommandSubmitter> QueueTask<C> {
                 batch.add(next);
             }
         }
-        let blocks = self.shared.early_acks.record_loss(&batch.acknowledged);
-        tracing::warn!(blocks, %error, "gave up acknowledged writes; their entries may be stale or missing");
     }
 
     /// Answers the callers once this node has applied the batch. The queue continues meanwhile.

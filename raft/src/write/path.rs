@@ -12,7 +12,7 @@ use crate::write::fair_share::FairShare;
 use crate::write::ingest_queue::{IngestLimits, IngestQueues, PendingDelta};
 use crate::write::submitter::{CommandSubmitter, submit_with_retry};
 use crate::write::timeline::Timeline;
-use parking_lot::RwLock;
+use parking_lot::{RwLock, RwLockReadGuard};
 use prefixd_index::command::Command;
 use prefixd_index::delta::Delta;
 use std::sync::Arc;
@@ -25,9 +25,8 @@ const BACKGROUND_COMMAND_BYTES: usize = 256;
 pub(crate) struct WritePath {
     pub(crate) dispatcher: Arc<Dispatcher>,
     ingest: Arc<FairShare>,
-    /// Locked for reading during an early acknowledgment. A stopping node locks it for writing before it drains the
-    /// queues, so that no acknowledged write is queued after the drain.
-    pub(crate) acknowledging_early: RwLock<()>,
+    /// Locked for reading during an early acknowledgment.
+    acknowledging_early: RwLock<()>,
 }
 
 impl WritePath {
@@ -84,6 +83,17 @@ impl WritePath {
             return Err(deltas);
         }
         self.ingest.try_submit_early(deltas)
+    }
+
+    /// Marks an early acknowledgment as in progress until the guard is dropped.
+    pub(crate) fn early_ack_guard(&self) -> RwLockReadGuard<'_, ()> {
+        self.acknowledging_early.read()
+    }
+
+    /// Blocks until no [`Self::early_ack_guard`] is held. A stopping node calls this before it drains the queues, so
+    /// that no acknowledged write is queued after the drain.
+    pub(crate) fn wait_for_early_ack_guards(&self) {
+        drop(self.acknowledging_early.write());
     }
 
     fn expects_prompt_commit(&self) -> bool {

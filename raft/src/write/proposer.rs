@@ -40,6 +40,7 @@ const LARGE_ENTRY_DIVISOR: usize = 4;
 /// Upper bounds of the buckets of the latency histogram, in seconds.
 const LATENCY_BUCKETS: &[f64] = &[0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
+/// A command, with its estimated size and the channel for its outcome.
 struct Request {
     command: Command,
     bytes: usize,
@@ -60,8 +61,8 @@ pub(crate) trait RaftWriter: Runtime {
 pub(crate) struct Proposer {
     queue: mpsc::Sender<Request>,
     /// Size of the commands that wait for their outcome, whether queued or in flight.
-    waiting_bytes: Arc<AtomicUsize>,
-    max_waiting_bytes: usize,
+    unanswered_bytes: Arc<AtomicUsize>,
+    max_unanswered_bytes: usize,
     latency: Arc<Mutex<Histogram>>,
 }
 
@@ -69,33 +70,37 @@ pub(crate) struct Proposer {
 pub(crate) struct ProposerTask {
     pending: PendingEntries,
     queue: mpsc::Receiver<Request>,
-    waiting_bytes: Arc<AtomicUsize>,
+    unanswered_bytes: Arc<AtomicUsize>,
     latency: Arc<Mutex<Histogram>>,
     last_report_entry: Option<ReportEntry>,
 }
 
 impl Proposer {
     /// Creates the handle and the task. `target_bytes` is the target size of a log entry. Commands are rejected while
-    /// more than `max_waiting_bytes` are queued or in flight.
-    pub(crate) fn new(target_bytes: usize, max_waiting_bytes: usize) -> (Self, ProposerTask) {
+    /// more than `max_unanswered_bytes` are queued or in flight.
+    pub(crate) fn new(target_bytes: usize, max_unanswered_bytes: usize) -> (Self, ProposerTask) {
         let (sender, queue) = mpsc::channel(QUEUE_COMMANDS);
-        let waiting_bytes = Arc::new(AtomicUsize::new(0));
+        let unanswered_bytes = Arc::new(AtomicUsize::new(0));
         let latency = Arc::new(Mutex::new(Histogram::new(LATENCY_BUCKETS)));
-        let proposer =
-            Self { queue: sender, waiting_bytes: waiting_bytes.clone(), max_waiting_bytes, latency: latency.clone() };
+        let proposer = Self {
+            queue: sender,
+            unanswered_bytes: unanswered_bytes.clone(),
+            max_unanswered_bytes,
+            latency: latency.clone(),
+        };
         let pending = PendingEntries { entries: VecDeque::new(), target_bytes };
-        (proposer, ProposerTask { pending, queue, waiting_bytes, latency, last_report_entry: None })
+        (proposer, ProposerTask { pending, queue, unanswered_bytes, latency, last_report_entry: None })
     }
 
     /// Commits a command of about `bytes` bytes, and waits until it is applied here. Fails unless this node leads.
     pub(crate) async fn propose(&self, command: Command, bytes: usize) -> ProposeResult {
-        if self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed) > self.max_waiting_bytes {
-            self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        if self.unanswered_bytes.fetch_add(bytes, Ordering::Relaxed) > self.max_unanswered_bytes {
+            self.unanswered_bytes.fetch_sub(bytes, Ordering::Relaxed);
             return Err(QueueFull::ProposerBytes.into());
         }
         let (reply, reply_rx) = oneshot::channel();
         if let Err(error) = self.queue.try_send(Request { command, bytes, reply }) {
-            self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
+            self.unanswered_bytes.fetch_sub(bytes, Ordering::Relaxed);
             return Err(match error {
                 TrySendError::Full(_) => QueueFull::ProposerCommands.into(),
                 TrySendError::Closed(_) => Unavailable::Stopping.into(),
@@ -112,23 +117,23 @@ impl Proposer {
 
 /// The commands of one future log entry: either any number of [`Command::Deltas`], or one other command.
 struct PendingEntry {
-    commands: Vec<Request>,
+    requests: Vec<Request>,
     bytes: usize,
     has_only_engine_reports: bool,
 }
 
 impl PendingEntry {
     fn has_deltas(&self) -> bool {
-        self.commands.first().is_some_and(|request| matches!(request.command, Command::Deltas(_)))
+        self.requests.first().is_some_and(|request| matches!(request.command, Command::Deltas(_)))
     }
 
     /// Combines the commands into one, and returns it with the channels of their callers; `None` without commands.
     fn into_command(self) -> Option<(Command, Vec<oneshot::Sender<ProposeResult>>)> {
-        let mut replies = Vec::with_capacity(self.commands.len());
-        let mut commands = self.commands.into_iter();
-        let Request { mut command, reply, .. } = commands.next()?;
+        let mut replies = Vec::with_capacity(self.requests.len());
+        let mut requests = self.requests.into_iter();
+        let Request { mut command, reply, .. } = requests.next()?;
         replies.push(reply);
-        for next in commands {
+        for next in requests {
             let (Command::Deltas(batches), Command::Deltas(more)) = (&mut command, next.command) else {
                 unreachable!("only deltas share an entry");
             };
@@ -159,9 +164,9 @@ impl PendingEntries {
         {
             last.bytes += bytes;
             last.has_only_engine_reports &= has_only_engine_reports;
-            last.commands.push(request);
+            last.requests.push(request);
         } else {
-            self.entries.push_back(PendingEntry { commands: vec![request], bytes, has_only_engine_reports });
+            self.entries.push_back(PendingEntry { requests: vec![request], bytes, has_only_engine_reports });
         }
     }
 
@@ -189,8 +194,8 @@ impl PendingEntries {
     }
 
     fn reporting_replicas(&self) -> impl Iterator<Item = &str> {
-        let commands = self.entries.iter().flat_map(|entry| &entry.commands);
-        commands.flat_map(|request| reporting_replicas(&request.command))
+        let requests = self.entries.iter().flat_map(|entry| &entry.requests);
+        requests.flat_map(|request| reporting_replicas(&request.command))
     }
 }
 
@@ -209,19 +214,20 @@ impl ReportEntry {
 
 impl ProposerTask {
     /// Runs until the last handle is dropped.
-    pub(crate) async fn run(mut self, node: Arc<impl RaftWriter>) {
+    pub(crate) async fn run(mut self, writer: Arc<impl RaftWriter>) {
         let mut in_flight = InFlight::new(MAX_IN_FLIGHT);
         while in_flight.wait(&mut self.queue, |request| self.pending.add(request)).await.is_continue() {
             if in_flight.count() == 0 {
-                self.wait_for_queued_reports(&*node).await;
-                self.wait_for_engine_reports(&*node).await;
+                self.wait_for_queued_reports(&*writer).await;
+                self.wait_for_engine_reports(&*writer).await;
             }
-            while let Some(entry) = self.pending.pop_ready(&in_flight) {
+            while let Some(mut entry) = self.pending.pop_ready(&in_flight) {
                 let bytes = entry.bytes;
-                let stamp_us = node.timestamp().await;
-                if let Some(writing) = self.prepare_write(&node, entry, stamp_us) {
+                let stamp_us = writer.timestamp().await;
+                self.drop_abandoned(&mut entry);
+                if let Some(writing) = self.prepare_write(&writer, entry, stamp_us) {
                     let guard = in_flight.begin(bytes);
-                    node.spawn(async move {
+                    writer.spawn(async move {
                         writing.await;
                         drop(guard);
                     });
@@ -289,30 +295,34 @@ impl ProposerTask {
         }
     }
 
-    /// Returns a future that writes an entry to the log. Commands whose caller has given up are dropped: the caller
-    /// was told that it failed, and a leader that was isolated for long must not commit them later. Returns `None` if
-    /// no command is left.
-    fn prepare_write<N: RaftWriter>(
+    /// Drops the requests whose callers have given up. The callers were told that they failed, so a leader that was
+    /// isolated for long must not commit them later.
+    fn drop_abandoned(&self, entry: &mut PendingEntry) {
+        let abandoned = entry.requests.extract_if(.., |request| request.reply.is_closed());
+        let bytes: usize = abandoned.map(|request| request.bytes).sum();
+        self.unanswered_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        entry.bytes -= bytes;
+    }
+
+    /// Returns a future that writes an entry to the log and answers its callers, or `None` if the entry is empty.
+    fn prepare_write<W: RaftWriter>(
         &self,
-        node: &Arc<N>,
-        mut entry: PendingEntry,
+        writer: &Arc<W>,
+        entry: PendingEntry,
         stamp_us: u64,
-    ) -> Option<impl Future<Output = ()> + Send + use<N>> {
-        let abandoned_bytes =
-            entry.commands.extract_if(.., |request| request.reply.is_closed()).map(|request| request.bytes).sum();
-        self.waiting_bytes.fetch_sub(abandoned_bytes, Ordering::Relaxed);
-        let bytes = entry.bytes - abandoned_bytes;
+    ) -> Option<impl Future<Output = ()> + Send + use<W>> {
+        let bytes = entry.bytes;
         let (command, replies) = entry.into_command()?;
         let encoded = entry_codec::encode_command(&StampedCommand { stamp_us, command }).map(Proposal);
-        let waiting_bytes = self.waiting_bytes.clone();
+        let unanswered_bytes = self.unanswered_bytes.clone();
         let latency = self.latency.clone();
-        let node = node.clone();
+        let writer = writer.clone();
         Some(async move {
             let outcome = match encoded {
                 Err(error) => Err(Rejected::Codec(error).into()),
-                Ok(proposal) => write_timed(&*node, proposal, &latency).await,
+                Ok(proposal) => write_timed(&*writer, proposal, &latency).await,
             };
-            waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
+            unanswered_bytes.fetch_sub(bytes, Ordering::Relaxed);
             for reply in replies {
                 // The caller may have given up.
                 _ = reply.send(outcome.clone());
@@ -322,10 +332,10 @@ impl ProposerTask {
 }
 
 /// Writes a proposal, and records its latency if it succeeds.
-async fn write_timed(node: &impl RaftWriter, proposal: Proposal, latency: &Mutex<Histogram>) -> ProposeResult {
-    let began = node.now();
-    let committed = node.write(proposal).await?;
-    let elapsed = node.now().saturating_duration_since(began);
+async fn write_timed(writer: &impl RaftWriter, proposal: Proposal, latency: &Mutex<Histogram>) -> ProposeResult {
+    let began = writer.now();
+    let committed = writer.write(proposal).await?;
+    let elapsed = writer.now().saturating_duration_since(began);
     latency.lock().observe(elapsed.as_secs_f64());
     Ok(committed)
 }
@@ -425,7 +435,7 @@ mod tests {
     #[test]
     fn small_entries_wait_for_those_in_flight() {
         let is_ready = |bytes, in_flight: &InFlight| {
-            let entry = PendingEntry { commands: Vec::new(), bytes, has_only_engine_reports: false };
+            let entry = PendingEntry { requests: Vec::new(), bytes, has_only_engine_reports: false };
             PendingEntries { entries: [entry].into(), target_bytes: 10_000 }.pop_ready(in_flight).is_some()
         };
         let mut in_flight = InFlight::new(MAX_IN_FLIGHT);

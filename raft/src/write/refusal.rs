@@ -32,13 +32,13 @@ pub enum Refusal {
     NoCluster,
 }
 
-/// The state of this node at one moment.
+/// What this node knows about itself and its peers at one moment.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct Observation {
     /// [`UNKNOWN_STALE_MS`] if this node has never been current.
     pub(crate) staleness: Duration,
-    /// Staleness of the peer that was most recently known to be current.
-    pub(crate) peer_staleness: Duration,
+    /// Staleness of the peer that was most recently known to be current; `None` if none ever was.
+    pub(crate) peer_staleness: Option<Duration>,
     /// Duration of the recent log writes of that peer.
     pub(crate) peer_write_time: Duration,
     /// True if a quorum has answered this node's calls recently.
@@ -55,7 +55,7 @@ pub(crate) struct RefusalRules {
     /// The start, or the end of the last pause of this process.
     running_since: Instant,
     behind: ConditionTimer,
-    unreachable: ConditionTimer,
+    leader_unreachable: ConditionTimer,
     refusal: Option<Refusal>,
 }
 
@@ -67,19 +67,19 @@ impl RefusalRules {
             observed_at: now,
             running_since: now,
             behind: ConditionTimer::default(),
-            unreachable: ConditionTimer::default(),
+            leader_unreachable: ConditionTimer::default(),
             refusal: None,
         }
     }
 
     /// Advances the timers, and returns why the node refuses writes, if it does.
-    pub(crate) fn observe(&mut self, own: &Observation, now: Instant) -> Option<Refusal> {
+    pub(crate) fn observe(&mut self, observed: &Observation, now: Instant) -> Option<Refusal> {
         if now - self.observed_at > MAX_OBSERVATION_GAP {
             self.running_since = now;
         }
         self.observed_at = now;
 
-        let fault = self.detect_fault(own, now);
+        let fault = self.detect_fault(observed, now);
         // After a start or a pause, the peers need time to answer. Meanwhile a refusal can continue, but not begin.
         let has_just_resumed = now - self.running_since < self.timing.election_max;
         if self.refusal.is_some() || !has_just_resumed {
@@ -88,17 +88,17 @@ impl RefusalRules {
         self.refusal
     }
 
-    fn detect_fault(&mut self, own: &Observation, now: Instant) -> Option<Refusal> {
+    fn detect_fault(&mut self, observed: &Observation, now: Instant) -> Option<Refusal> {
         let Timing { heartbeat, election_min, election_max, .. } = self.timing;
-        let is_a_peer_current = own.peer_staleness < election_max;
-        let is_much_staler =
-            own.staleness >= election_min && own.staleness >= own.peer_staleness.saturating_mul(BEHIND_FACTOR);
+        let is_a_peer_current = observed.peer_staleness.is_some_and(|peer| peer < election_max);
+        let is_much_staler = observed.staleness >= election_min
+            && observed.peer_staleness.is_some_and(|peer| observed.staleness >= peer.saturating_mul(BEHIND_FACTOR));
         let behind_for = self.behind.update(is_a_peer_current && is_much_staler, now);
-        let unreachable_for = self.unreachable.update(is_a_peer_current && own.is_leader_unreachable, now);
+        let unreachable_for = self.leader_unreachable.update(is_a_peer_current && observed.is_leader_unreachable, now);
 
-        let is_stale = own.staleness >= election_max;
-        let grace_period = election_min + own.peer_write_time * WRITE_TIME_FACTOR;
-        if is_stale && !own.reaches_quorum && !self.awaits_start_of_peers(own, now) {
+        let is_stale = observed.staleness >= election_max;
+        let grace_period = election_min + observed.peer_write_time * WRITE_TIME_FACTOR;
+        if is_stale && !observed.reaches_quorum && !self.awaits_start_of_peers(observed, now) {
             Some(Refusal::CutOff)
         } else if is_stale && behind_for >= grace_period {
             Some(Refusal::Behind)
@@ -110,8 +110,8 @@ impl RefusalRules {
     }
 
     /// The nodes of a cluster don't start at the same moment, so the first node isn't considered cut off at once.
-    fn awaits_start_of_peers(&self, own: &Observation, now: Instant) -> bool {
-        let was_never_current = own.staleness >= Duration::from_millis(UNKNOWN_STALE_MS);
+    fn awaits_start_of_peers(&self, observed: &Observation, now: Instant) -> bool {
+        let was_never_current = observed.staleness >= Duration::from_millis(UNKNOWN_STALE_MS);
         was_never_current && now - self.started_at < self.timing.propose_timeout
     }
 }
@@ -139,7 +139,7 @@ mod tests {
 
     const HEALTHY: Observation = Observation {
         staleness: ms(300),
-        peer_staleness: ms(300),
+        peer_staleness: Some(ms(300)),
         peer_write_time: Duration::ZERO,
         reaches_quorum: true,
         is_leader_unreachable: false,
@@ -167,7 +167,7 @@ mod tests {
 
     fn without_leader(at_ms: u64) -> Observation {
         let staleness = ms(300 + at_ms);
-        Observation { staleness, peer_staleness: staleness, is_leader_unreachable: at_ms >= 800, ..HEALTHY }
+        Observation { staleness, peer_staleness: Some(staleness), is_leader_unreachable: at_ms >= 800, ..HEALTHY }
     }
 
     #[test]
@@ -197,12 +197,8 @@ mod tests {
 
     #[test]
     fn waits_for_its_peers_after_a_start_or_a_pause() {
-        let alone = Observation {
-            staleness: ms(UNKNOWN_STALE_MS),
-            peer_staleness: Duration::MAX,
-            reaches_quorum: false,
-            ..HEALTHY
-        };
+        let alone =
+            Observation { staleness: ms(UNKNOWN_STALE_MS), peer_staleness: None, reaches_quorum: false, ..HEALTHY };
         assert_eq!(first_refusal(0, |_| alone), Some((Refusal::CutOff, 10_000)));
         let start = Instant::now();
         let mut rules = RefusalRules::new(Timing::default(), start);

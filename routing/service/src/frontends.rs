@@ -135,7 +135,7 @@ impl Frontends<'_> {
             stopping: self.lifecycle.stopping.clone(),
         };
         let proxy = Proxy::new(Arc::clone(self.router), config);
-        let timeouts = Timeouts { read: timeout, idle: IDLE_TIMEOUT, write: STALL_TIMEOUTS * timeout };
+        let timeouts = Timeouts { first_request: timeout, idle: IDLE_TIMEOUT, write: STALL_TIMEOUTS * timeout };
         let tls = self.certificates().map(PortCertificates::http2_tls);
         let incoming = self.accept(listener, tls, ConnectionLimiter::evicting_unauthorized, servers)?;
         for (incoming, thread) in incoming.into_iter().zip(&servers.threads) {
@@ -160,7 +160,7 @@ impl Frontends<'_> {
         let timeout = self.config.settings.http_timeout;
         let authorize = self.authorize(self.settings.insecure_anonymous_clients);
         let routes = route::routes(Arc::clone(self.router), &self.settings.default_tenant, authorize, timeout);
-        let timeouts = Timeouts { read: timeout, idle: IDLE_TIMEOUT, write: timeout };
+        let timeouts = Timeouts { first_request: timeout, idle: IDLE_TIMEOUT, write: timeout };
         let tls = self.certificates().map(PortCertificates::http_tls);
         let incoming = self.accept(listener, tls, ConnectionLimiter::evicting_unauthorized, servers)?;
         for (incoming, thread) in incoming.into_iter().zip(&servers.threads) {
@@ -285,5 +285,5 @@ async fn health(mut readiness: watch::Receiver<Readiness>, draining: Cancellatio
 /// TLS with a new certificate that nobody has signed. Gateways don't verify it, but some insist on TLS.
 fn self_signed() -> anyhow::Result<PortTls> {
     let config = AnyNameConfig::new(Identity::self_signed("prefixd")?, None).map_err(anyhow::Error::msg)?;
-    Ok(PortTls { server: Arc::new(move || config.clone().into()), handshakes: Arc::default() })
+    Ok(PortTls { accept_config: Arc::new(move || config.clone().into()), handshakes: Arc::default() })
 }

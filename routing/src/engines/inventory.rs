@@ -284,7 +284,7 @@ impl Inventory {
     /// Returns the engine at `address`, creating it with `url` if necessary.
     fn engine(&self, address: SocketAddr, url: &BaseUrl) -> Arc<Engine> {
         let mut engines = self.engines.lock();
-        let new = || Arc::new(Engine::new(address, &url.clone().unverified()));
+        let new = || Arc::new(Engine::new(address, &url.clone().for_engines_only()));
         Arc::clone(engines.entry(address.to_string().into()).or_insert_with(new))
     }
 

@@ -116,7 +116,8 @@ impl Client {
     /// Applies a key of the token file. A header can only lower the priority of a key that has one.
     pub(crate) fn with_key(self, key: &Key) -> Self {
         let priority = key.priority.map(i32::from).into_iter().chain(self.priority).min();
-        Self { id: key.client, priority, weight: key.weight, has_rivals: self.has_rivals || key.has_rivals, ..self }
+        let weight = key.weight.map_or(0, u16::from);
+        Self { id: key.client, priority, weight, has_rivals: self.has_rivals || key.has_rivals, ..self }
     }
 
     /// Adds the field `priority` that the sanitizer has found in the body. As in vLLM, the header overrides the field.

@@ -1,8 +1,8 @@
 //! Assembles the *findings*, the current problems that the status, the overview, the doctor and the metrics show.
 //!
 //! A node sends some findings in its status. This module derives the others from the list of members and from the
-//! counts of the engines. A voter is *silent* if it doesn't answer, and an engine if it no longer reports. A *public*
-//! finding is also shown to callers without a token. `status` is always the status of the queried node.
+//! counts of the engines. A voter is *missing* if it doesn't answer, and an engine is *silent* if it no longer reports.
+//! A *public* finding is also shown to callers without a token. `status` is always the status of the queried node.
 
 use crate::finding_codes as codes;
 use prefixd_proto::admin::{EngineCounts, ListMembersResponse, MemberStatus, StatusResponse};
@@ -45,7 +45,7 @@ pub fn of_cluster(status: &StatusResponse, list: &ListMembersResponse) -> Vec<Fi
     if let Some(outage) = outage(status, list, &voters) {
         findings.insert(0, outage);
     } else {
-        findings.extend(silent_voters(&voters, list));
+        findings.extend(missing_voters(&voters, list));
         findings.extend(list.members.iter().filter_map(member_behind));
         let unready = list.members.iter().filter(|member| member.ready == Some(false));
         findings.extend(unready.map(|member| unready_member(status, member)));
@@ -64,23 +64,27 @@ pub fn describe_quorum(list: &ListMembersResponse) -> String {
 /// The voters of a cluster, by whether they answer.
 struct Voters<'a> {
     answering: Vec<&'a MemberStatus>,
-    silent: Vec<&'a MemberStatus>,
+    missing: Vec<&'a MemberStatus>,
 }
 
 impl<'a> Voters<'a> {
     fn of(list: &'a ListMembersResponse) -> Self {
         let voters = list.members.iter().filter(|member| member.voter);
         // `ready` comes from the member itself, so it is present only if the member has answered.
-        let (answering, silent) = voters.partition(|voter| voter.ready.is_some());
-        Self { answering, silent }
+        let (answering, missing) = voters.partition(|voter| voter.ready.is_some());
+        Self { answering, missing }
     }
 
     fn total(&self) -> usize {
-        self.answering.len() + self.silent.len()
+        self.answering.len() + self.missing.len()
     }
 
     fn quorum(&self) -> usize {
         self.total() / 2 + 1
+    }
+
+    fn first_wrong_disk(&self) -> Option<String> {
+        self.missing.iter().copied().find_map(wrong_disk)
     }
 
     fn describe(&self) -> String {
@@ -110,14 +114,14 @@ fn outage(status: &StatusResponse, list: &ListMembersResponse, voters: &Voters<'
     if voters.answering.len() - low_on_space.len() < voters.quorum() {
         let problem = match low_on_space.as_slice() {
             [voter] => format!("the disk of {} is low on space", voter.name),
-            _ => format!("the disks of {} are low on space", name_all(&low_on_space)),
+            _ => format!("the disks of {} are low on space", join_names(&low_on_space)),
         };
         let fix = "free disk space on these nodes, or enlarge their volumes";
         return Some(Finding::new(Severity::WritesDown, codes::DISKS_FULL, problem, fix));
     }
     // The leader that the node knows may have stopped just now.
-    let is_leader_silent = voters.silent.iter().any(|voter| Some(voter.node_id) == list.leader);
-    if list.leader.is_none() || is_leader_silent {
+    let is_leader_missing = voters.missing.iter().any(|voter| Some(voter.node_id) == list.leader);
+    if list.leader.is_none() || is_leader_missing {
         let problem = format!("no leader, although {}", voters.describe());
         let fix = "if this lasts more than a few seconds, check that the nodes can reach each other's node ports";
         return Some(Finding::new(Severity::WritesDown, codes::NO_LEADER, problem, fix));
@@ -125,7 +129,7 @@ fn outage(status: &StatusResponse, list: &ListMembersResponse, voters: &Voters<'
     None
 }
 
-/// What is known about the process of a silent voter.
+/// What is known about the process of a missing voter.
 #[derive(PartialEq)]
 enum ProcessState {
     Stopped,
@@ -147,62 +151,61 @@ fn process_state(voter: &MemberStatus, list: &ListMembersResponse) -> ProcessSta
     if voter.stale_ms.is_some() { ProcessState::Running } else { ProcessState::Unknown }
 }
 
-/// Says how to make `needed` of the silent voters answer.
-fn fix_for_silent(silent: &[&MemberStatus], needed: usize, list: &ListMembersResponse) -> String {
+/// Says how to make `needed` of the missing voters answer.
+fn fix_for_missing(missing: &[&MemberStatus], needed: usize, list: &ListMembersResponse) -> String {
     let (stopped, maybe_running): (Vec<&MemberStatus>, Vec<_>) =
-        silent.iter().partition(|voter| process_state(voter, list) == ProcessState::Stopped);
+        missing.iter().partition(|voter| process_state(voter, list) == ProcessState::Stopped);
     let unknown: Vec<_> =
-        silent.iter().copied().filter(|voter| process_state(voter, list) == ProcessState::Unknown).collect();
+        missing.iter().copied().filter(|voter| process_state(voter, list) == ProcessState::Unknown).collect();
     let mut steps = Vec::new();
     if !stopped.is_empty() {
-        steps.push(format!("start {}", name_choice(&stopped, needed)));
+        steps.push(format!("start {}", join_alternatives(&stopped, needed)));
     }
     if !unknown.is_empty() {
         let verb = if unknown.len() == 1 { "runs" } else { "run" };
-        steps.push(format!("check that {} {verb}", name_all(&unknown)));
+        steps.push(format!("check that {} {verb}", join_names(&unknown)));
     }
     if !maybe_running.is_empty() {
-        steps.push(format!("check the network from {} to {}", list.seen_by, name_all(&maybe_running)));
+        steps.push(format!("check the network from {} to {}", list.seen_by, join_names(&maybe_running)));
     }
     steps.join(", and ")
 }
 
-/// True if the node at a member's address runs with another data directory than the member's. `wrong_disk`
-/// then has the reason, as the end of a sentence that begins with the member's name.
-fn has_wrong_disk(member: &MemberStatus) -> bool {
-    !member.wrong_disk.is_empty()
+/// Says why the node at a member's address lacks the member's data directory, such as `n2 runs with an empty disk`.
+fn wrong_disk(member: &MemberStatus) -> Option<String> {
+    (!member.wrong_disk.is_empty()).then(|| format!("{} {}", member.name, member.wrong_disk))
 }
 
 fn no_quorum(voters: &Voters<'_>, list: &ListMembersResponse) -> Finding {
     let (intact, with_wrong_disk): (Vec<&MemberStatus>, Vec<_>) =
-        voters.silent.iter().partition(|voter| !has_wrong_disk(voter));
+        voters.missing.iter().partition(|voter| wrong_disk(voter).is_none());
     let needed = voters.quorum() - voters.answering.len();
-    let (problem, fix) = match with_wrong_disk.first() {
+    let (problem, fix) = match voters.first_wrong_disk() {
         // The voters with intact disks are too few for a quorum.
-        Some(first) if intact.len() < needed => {
-            let problem = format!("{}, and {} {}", voters.describe(), first.name, first.wrong_disk);
+        Some(cause) if intact.len() < needed => {
+            let problem = format!("{}, and {cause}", voters.describe());
             let fix = format!(
                 "start {} with their original data directories; if the directories are lost, run \
                  `prefixd ctl recover --yes` on a surviving node",
-                name_all(&with_wrong_disk)
+                join_names(&with_wrong_disk)
             );
             (problem, fix)
         }
-        _ => (voters.describe(), fix_for_silent(&intact, needed, list)),
+        _ => (voters.describe(), fix_for_missing(&intact, needed, list)),
     };
     Finding::new(Severity::WritesDown, codes::NO_QUORUM, problem, fix)
 }
 
-fn silent_voters(voters: &Voters<'_>, list: &ListMembersResponse) -> Option<Finding> {
-    if voters.silent.is_empty() {
+fn missing_voters(voters: &Voters<'_>, list: &ListMembersResponse) -> Option<Finding> {
+    if voters.missing.is_empty() {
         return None;
     }
     let has_margin = voters.answering.len() > voters.quorum();
     let consequence = if has_margin { "writes continue" } else { "writes stop if another voter fails" };
     let problem = format!("{}, {consequence}", voters.describe());
-    let fix = match voters.silent.iter().find(|voter| has_wrong_disk(voter)) {
-        Some(voter) => format!("{} {}: its log says whether it can join", voter.name, voter.wrong_disk),
-        None => fix_for_silent(&voters.silent, voters.silent.len(), list),
+    let fix = match voters.first_wrong_disk() {
+        Some(cause) => format!("{cause}: its log says whether it can join"),
+        None => fix_for_missing(&voters.missing, voters.missing.len(), list),
     };
     Some(Finding::new(Severity::Degraded, codes::VOTER_MISSING, problem, fix))
 }
@@ -322,7 +325,7 @@ fn names<'a>(members: &[&'a MemberStatus]) -> Vec<&'a str> {
 }
 
 /// Names members: `n0, n1 and n2`.
-fn name_all(members: &[&MemberStatus]) -> String {
+fn join_names(members: &[&MemberStatus]) -> String {
     match names(members).as_slice() {
         [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
         at_most_one => at_most_one.concat(),
@@ -330,9 +333,9 @@ fn name_all(members: &[&MemberStatus]) -> String {
 }
 
 /// Names members of which `count` are needed: `n1 or n2`, or `2 of n1, n2, n3`.
-fn name_choice(members: &[&MemberStatus], count: usize) -> String {
+fn join_alternatives(members: &[&MemberStatus], count: usize) -> String {
     match count {
-        _ if count >= members.len() => name_all(members),
+        _ if count >= members.len() => join_names(members),
         1 => names(members).join(" or "),
         _ => format!("{count} of {}", names(members).join(", ")),
     }

@@ -36,7 +36,7 @@ pub fn advice(request: &LookupRouteRequest, response: &ExplainRouteResponse) -> 
     format!("{} {gap_advice}", explain_outcome(request, response))
 }
 
-/// Says that the lookup matched, or which gate refused it.
+/// Says that the lookup matched, or which gate it failed.
 fn explain_outcome(request: &LookupRouteRequest, response: &ExplainRouteResponse) -> String {
     let is_prefix_match = response.gate.is_empty();
     if is_prefix_match {
@@ -161,7 +161,7 @@ fn explain_no_match(response: &ExplainRouteResponse) -> String {
         );
     }
     // No replica holds the first block now, so any listed replica held it until it expired.
-    if let Some(expired_us) = response.replicas.iter().map(|found| found.expired_us).min() {
+    if let Some(expired_us) = response.replicas.iter().map(|replica| replica.expired_us).min() {
         return format!(
             "The first block expired {} ago, since no engine had reported it for {}. Engines must periodically \
              report their cached blocks, or the tenant needs a longer TTL.",
@@ -212,8 +212,8 @@ fn explain_block_size_mismatch(response: &ExplainRouteResponse, block_tokens: i3
 
 /// Says why no match is long enough.
 fn explain_too_few_tokens(response: &ExplainRouteResponse) -> String {
-    let matched = response.replicas.iter().map(|found| found.matched_tokens).max().unwrap_or(0);
-    let reported = response.replicas.iter().map(|found| found.reported_tokens).max().unwrap_or(0);
+    let matched = response.replicas.iter().map(|replica| replica.matched_tokens).max().unwrap_or(0);
+    let reported = response.replicas.iter().map(|replica| replica.reported_tokens).max().unwrap_or(0);
     let problem = format!(
         "No replica holds more than {matched} tokens of the prompt, and minimum_matched_tokens is {}.",
         response.minimum_matched_tokens
@@ -266,28 +266,28 @@ mod tests {
     fn names_the_mistake_of_the_request() {
         let replica =
             ExplainedReplica { matched_tokens: 3, reported_tokens: 96, expired_us: 5_000_000, ..Default::default() };
-        let with = |change: fn(&mut ExplainRouteResponse)| {
+        let changed = |change: fn(&mut ExplainRouteResponse)| {
             let mut response =
                 ExplainRouteResponse { input: "block_hashes".into(), blocks: 2, tokens: 32, ..Default::default() };
             response.replicas.push(replica.clone());
             change(&mut response);
             response
         };
-        let elsewhere = |response: &mut ExplainRouteResponse| {
+        let add_other_place = |response: &mut ExplainRouteResponse| {
             response.known_elsewhere.push(HashPlace { hash_scheme: "vllm".into(), adapter_id: "sql".into() });
         };
         let single_hash = ExplainRouteResponse { input: "prefix_hash".into(), blocks: 1, ..Default::default() };
         for (gate, response, part) in [
             ("no_match", single_hash, "the length of the hash"),
-            ("no_match", with(|response| response.matching_block_tokens = 64), "blocks of 16, but engines"),
-            ("no_match", with(|response| response.registered_block_tokens = 64), "the engines use blocks of 64"),
-            ("no_match", with(|response| response.reported_block_tokens = 64), "the engines use blocks of 64"),
-            ("no_match", with(elsewhere), "\"vllm\" and \"sql\""),
-            ("no_match", with(|_| {}), "expired 5 s ago"),
-            ("no_match", with(|response| response.replicas.clear()), "(here 16 tokens)"),
-            ("minimum_matched_tokens", with(|_| {}), "reported 96 tokens"),
-            ("routing_floor", with(|_| {}), "none is preferred"),
-            ("unknown_model", with(|response| response.known_names = vec!["llama".into()]), "Its models: llama."),
+            ("no_match", changed(|response| response.matching_block_tokens = 64), "blocks of 16, but engines"),
+            ("no_match", changed(|response| response.registered_block_tokens = 64), "the engines use blocks of 64"),
+            ("no_match", changed(|response| response.reported_block_tokens = 64), "the engines use blocks of 64"),
+            ("no_match", changed(add_other_place), "\"vllm\" and \"sql\""),
+            ("no_match", changed(|_| {}), "expired 5 s ago"),
+            ("no_match", changed(|response| response.replicas.clear()), "(here 16 tokens)"),
+            ("minimum_matched_tokens", changed(|_| {}), "reported 96 tokens"),
+            ("routing_floor", changed(|_| {}), "none is preferred"),
+            ("unknown_model", changed(|response| response.known_names = vec!["llama".into()]), "Its models: llama."),
         ] {
             let text = advice_for(gate, response);
             assert!(text.contains(part), "{gate}: {text}");

@@ -160,6 +160,17 @@ mod tests {
         ListMembersResponse { members, leader, seen_by: "n0".into(), ..Default::default() }
     }
 
+    fn code_names(summary: &StatusSummary) -> Vec<&str> {
+        summary.findings().iter().map(|finding| &*finding.code.name).collect()
+    }
+
+    /// Summarizes the cluster of [`list`] after a `change` to its member n1.
+    fn with_n1(leader: Option<u64>, members: &str, change: fn(&mut MemberStatus)) -> StatusSummary {
+        let mut cluster = list(leader, members);
+        change(&mut cluster.members[1]);
+        StatusSummary::of_cluster(&StatusResponse::default(), &cluster)
+    }
+
     #[test]
     fn names_the_problem_and_the_next_step() {
         let status =
@@ -242,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_leader_counts_as_no_leader() {
+    fn a_missing_leader_counts_as_no_leader() {
         let status = StatusResponse::default();
         for leader in [None, Some(2)] {
             let summary = StatusSummary::of_cluster(&status, &list(leader, "n0+ n1+ n2!")).to_string();
@@ -252,28 +263,31 @@ mod tests {
 
     #[test]
     fn names_the_cause_before_its_effects() {
-        let summarize = |leader, members, change: fn(&mut MemberStatus)| {
-            let mut list = list(leader, members);
-            change(&mut list.members[1]);
-            StatusSummary::of_cluster(&StatusResponse::default(), &list)
-        };
-        let stalled = summarize(Some(0), "n0+ n1- n2+", |n1| {
+        let stalled = with_n1(Some(0), "n0+ n1- n2+", |n1| {
             n1.write_pending_us = 30_000_000;
             n1.stale_ms = Some(28_000);
         });
         assert_eq!(code_names(&stalled), ["slow_disk", "node_behind", "node_not_ready"]);
         assert!(stalled.to_string().starts_with("DEGRADED: the disk of n1 is stalled"), "{stalled}");
-        let slow = summarize(None, "n0+ n1+ n2+", |n1| n1.write_time_us = 500_000);
+        let slow = with_n1(None, "n0+ n1+ n2+", |n1| n1.write_time_us = 500_000);
         assert_eq!(code_names(&slow), ["no_leader", "slow_disk"]);
-        let one_way = summarize(Some(1), "n0+ n1+ n2!", |n1| n1.cannot_call = vec!["n2".into()]);
+        let one_way = with_n1(Some(1), "n0+ n1+ n2!", |n1| n1.cannot_call = vec!["n2".into()]);
         assert!(one_way.to_string().starts_with("DEGRADED: n1 can't call n2,"), "{one_way}");
-        let cut_from_leader = summarize(Some(0), "n0+ n1u! n2+", |n1| n1.stale_ms = Some(12_000));
-        assert!(cut_from_leader.to_string().ends_with("fails; check the network from n0 to n1"));
+    }
+
+    #[test]
+    fn blames_the_network_if_a_missing_voter_runs() {
+        let cut_from_leader = with_n1(Some(0), "n0+ n1u! n2+", |n1| n1.stale_ms = Some(12_000));
+        assert!(cut_from_leader.to_string().ends_with("fails; check the network from n0 to n1"), "{cut_from_leader}");
         let mut cannot_call = list(None, "n0+ n1! n2!");
         cannot_call.members[0].cannot_call = vec!["n1".into()];
         let summary = StatusSummary::of_cluster(&StatusResponse::default(), &cannot_call).to_string();
         assert!(summary.ends_with("answers; start n2, and check the network from n0 to n1"), "{summary}");
-        let healthy = summarize(Some(0), "n0+ n1+ n2+", |n1| {
+    }
+
+    #[test]
+    fn short_delays_are_healthy() {
+        let healthy = with_n1(Some(0), "n0+ n1+ n2+", |n1| {
             n1.write_time_us = 20_000;
             n1.stale_ms = Some(700);
         });
@@ -302,10 +316,6 @@ mod tests {
             let explanation = StatusSummary::of(&status, &list(Some(0), "n0+")).public_explanation();
             assert!(explanation.ends_with(expected), "{explanation}");
         }
-    }
-
-    fn code_names(summary: &StatusSummary) -> Vec<&str> {
-        summary.findings().iter().map(|finding| &*finding.code.name).collect()
     }
 
     #[test]

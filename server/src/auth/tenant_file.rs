@@ -1,6 +1,6 @@
 //! The file of `--tenant-token-file`. Each line is `TOKEN [RIGHT:]TENANT,… [OPTION=VALUE]…`, and a token on several
 //! lines has the rights of all of them. docs/secure-a-cluster.md explains the rights and the options. The rights and
-//! options of one token form its [`Key`].
+//! options of one token form its [`Key`]. Each key is a *client* of its own, unless keys share the option `name`.
 
 use crate::auth::token_file::{LineError, TokenFileError, check_token, token_lines};
 use crate::auth::{TokenHash, token_hash};
@@ -25,27 +25,27 @@ impl KeysByToken {
     /// # Errors
     /// There is no token, too many, or an invalid line. The error never contains a token.
     pub fn parse(content: &[u8]) -> Result<Self, TokenFileError> {
-        let mut table = HashMap::new();
+        let mut keys = HashMap::new();
         let mut tenant_count = 0;
         for (number, line) in token_lines(content)? {
             let (token, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
             let in_line = |source| TokenFileError::Line { number, source };
             check_token(token).map_err(in_line)?;
-            let key = table.entry(token_hash(token)).or_insert_with(|| new_key(token));
+            let key = keys.entry(token_hash(token)).or_insert_with(|| new_key(token));
             tenant_count += add_line(key, rest).map_err(in_line)?;
-            if table.len() > MAX_TOKENS || tenant_count > MAX_TENANTS {
+            if keys.len() > MAX_TOKENS || tenant_count > MAX_TENANTS {
                 return Err(TokenFileError::TooManyTokensOrTenants {
                     max_tokens: MAX_TOKENS,
                     max_tenants: MAX_TENANTS,
                 });
             }
         }
-        if table.is_empty() {
+        if keys.is_empty() {
             return Err(TokenFileError::NoToken);
         }
-        mark_rivals(&mut table);
-        assign_default_priority(&mut table);
-        Ok(Self(table.into_iter().map(|(hash, key)| (hash, Arc::new(key))).collect()))
+        mark_rivals(&mut keys);
+        assign_default_priority(&mut keys);
+        Ok(Self(keys.into_iter().map(|(hash, key)| (hash, Arc::new(key))).collect()))
     }
 
     pub(super) fn get(&self, token: &TokenHash) -> Option<&Arc<Key>> {
@@ -54,18 +54,18 @@ impl KeysByToken {
 }
 
 /// Records in each key whether several clients may send inference requests, and so compete for the engines.
-fn mark_rivals(table: &mut HashMap<TokenHash, Key>) {
-    let inferring = table.values().filter(|key| key.tenants.contains_key(&Right::Infer));
+fn mark_rivals(keys: &mut HashMap<TokenHash, Key>) {
+    let inferring = keys.values().filter(|key| key.tenants.contains_key(&Right::Infer));
     let clients: HashSet<ClientId> = inferring.map(|key| key.client).collect();
-    for key in table.values_mut() {
+    for key in keys.values_mut() {
         key.has_rivals = clients.len() > 1;
     }
 }
 
 /// If any key has a priority, all keys need one: a key without could outrank the others through the priority header.
-fn assign_default_priority(table: &mut HashMap<TokenHash, Key>) {
-    if table.values().any(|key| key.priority.is_some()) {
-        for key in table.values_mut() {
+fn assign_default_priority(keys: &mut HashMap<TokenHash, Key>) {
+    if keys.values().any(|key| key.priority.is_some()) {
+        for key in keys.values_mut() {
             key.priority.get_or_insert(LOWEST_PRIORITY);
         }
     }
@@ -111,7 +111,7 @@ fn set_option(key: &mut Key, option: &str, value: &str) -> Result<(), LineError>
         }
         "salt" if !value.is_empty() => key.salt = Some(value.into()),
         "engines" if value == "own" => key.shares_engines = false,
-        "weight" => key.weight = value.parse().map(NonZeroU16::get).map_err(|_| LineError::InvalidWeight)?,
+        "weight" => key.weight = Some(value.parse::<NonZeroU16>().map_err(|_| LineError::InvalidWeight)?),
         "priority" => key.priority = Some(value.parse().map_err(|_| LineError::InvalidPriority)?),
         _ => return Err(LineError::InvalidOption),
     }
@@ -158,13 +158,13 @@ mod tests {
     use super::*;
 
     /// Returns `None` for an unknown token.
-    fn allows(table: &KeysByToken, token: &str, tenant: &str, right: Right) -> Option<bool> {
-        Some(table.get(&token_hash(token))?.allows(right, tenant))
+    fn allows(keys: &KeysByToken, token: &str, tenant: &str, right: Right) -> Option<bool> {
+        Some(keys.get(&token_hash(token))?.allows(right, tenant))
     }
 
     #[test]
     fn parses_a_token_and_its_tenants_per_line() {
-        let table = KeysByToken::parse(b"# gateways\na t1, t2 # not, t4\nb *\na\tt3\n").unwrap();
+        let keys = KeysByToken::parse(b"# gateways\na t1, t2 # not, t4\nb *\na\tt3\n").unwrap();
         for (token, tenant, allowed) in [
             ("a", "t1", Some(true)),
             ("a", "t2", Some(true)),
@@ -174,15 +174,15 @@ mod tests {
             ("b", "anyone", Some(true)),
             ("c", "t1", None),
         ] {
-            assert_eq!(allows(&table, token, tenant, Right::Report), allowed, "{token} {tenant}");
+            assert_eq!(allows(&keys, token, tenant, Right::Report), allowed, "{token} {tenant}");
         }
     }
 
     #[test]
     fn a_key_has_a_weight_and_a_priority() {
-        let table = KeysByToken::parse(b"a t weight=3 priority=7\nb t").unwrap();
-        let [a, b] = ["a", "b"].map(|token| table.get(&token_hash(token)).unwrap());
-        assert_eq!(a.weight, 3);
+        let keys = KeysByToken::parse(b"a t weight=3 priority=7\nb t").unwrap();
+        let [a, b] = ["a", "b"].map(|token| keys.get(&token_hash(token)).unwrap());
+        assert_eq!(a.weight, NonZeroU16::new(3));
         assert_eq!(a.priority, Some(7));
         assert_eq!(b.priority, Some(0));
     }
@@ -190,26 +190,26 @@ mod tests {
     #[test]
     fn only_clients_that_may_infer_are_rivals() {
         for (content, has_rivals) in [("a t\nb t", true), ("a t\nb report:t", false)] {
-            let table = KeysByToken::parse(content.as_bytes()).unwrap();
-            assert_eq!(table.get(&token_hash("a")).unwrap().has_rivals, has_rivals, "{content}");
+            let keys = KeysByToken::parse(content.as_bytes()).unwrap();
+            assert_eq!(keys.get(&token_hash("a")).unwrap().has_rivals, has_rivals, "{content}");
         }
     }
 
     #[test]
     fn a_named_right_replaces_the_default_rights_for_one_tenant() {
-        let table = KeysByToken::parse(b"gateway lookup:*\nsidecar report:t,u").unwrap();
-        assert_eq!(allows(&table, "gateway", "t", Right::Lookup), Some(true));
-        assert_eq!(allows(&table, "gateway", "t", Right::Report), Some(false));
-        assert_eq!(allows(&table, "sidecar", "t", Right::Lookup), Some(false));
-        assert_eq!(allows(&table, "sidecar", "t", Right::Report), Some(true));
-        assert_eq!(allows(&table, "sidecar", "u", Right::Lookup), Some(true));
-        assert_eq!(allows(&table, "sidecar", "u", Right::Report), Some(true));
+        let keys = KeysByToken::parse(b"gateway lookup:*\nsidecar report:t,u").unwrap();
+        assert_eq!(allows(&keys, "gateway", "t", Right::Lookup), Some(true));
+        assert_eq!(allows(&keys, "gateway", "t", Right::Report), Some(false));
+        assert_eq!(allows(&keys, "sidecar", "t", Right::Lookup), Some(false));
+        assert_eq!(allows(&keys, "sidecar", "t", Right::Report), Some(true));
+        assert_eq!(allows(&keys, "sidecar", "u", Right::Lookup), Some(true));
+        assert_eq!(allows(&keys, "sidecar", "u", Right::Report), Some(true));
     }
 
     #[test]
     fn tokens_with_the_same_name_are_one_client() {
-        let table = KeysByToken::parse(b"a t name=x salt=s\nb infer:t name=x engines=own\nc infer:t\nd t").unwrap();
-        let [a, b, c, d] = ["a", "b", "c", "d"].map(|token| table.get(&token_hash(token)).unwrap());
+        let keys = KeysByToken::parse(b"a t name=x salt=s\nb infer:t name=x engines=own\nc infer:t\nd t").unwrap();
+        let [a, b, c, d] = ["a", "b", "c", "d"].map(|token| keys.get(&token_hash(token)).unwrap());
         assert_eq!(a.client, b.client);
         assert_ne!(c.client, d.client);
         assert_eq!(&*a.name, "x");

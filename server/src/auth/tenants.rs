@@ -19,7 +19,7 @@ pub const ALL_TENANTS: &str = ANY_TENANT;
 /// Checks the tenant tokens of calls on the gRPC port, and counts the results.
 #[derive(Default)]
 pub struct TenantTokens {
-    table: Option<Arc<Reloadable<KeysByToken>>>,
+    keys: Option<Arc<Reloadable<KeysByToken>>>,
     counts: Counts,
 }
 
@@ -48,8 +48,8 @@ impl CallerToken {
 
 impl TenantTokens {
     /// Accepts the tokens of a watched file; with `None` no token is required.
-    pub fn new(table: Option<Arc<Reloadable<KeysByToken>>>) -> Arc<Self> {
-        Arc::new(Self { table, counts: Counts::default() })
+    pub fn new(keys: Option<Arc<Reloadable<KeysByToken>>>) -> Arc<Self> {
+        Arc::new(Self { keys, counts: Counts::default() })
     }
 
     /// Extracts and checks the token of a call.
@@ -57,36 +57,36 @@ impl TenantTokens {
     /// # Errors
     /// UNAUTHENTICATED if the token is missing or unknown.
     pub fn authenticate(&self, headers: &HeaderMap) -> Result<CallerToken, Status> {
-        if self.table.is_none() {
-            return Ok(CallerToken(None));
+        if self.keys.is_none() {
+            return Ok(CallerToken::ANONYMOUS);
         }
-        let hash = self.known_token(headers).ok_or_else(|| self.reject_token())?;
+        let hash = self.valid_token(headers).ok_or_else(|| self.reject_token())?;
         Ok(CallerToken(Some(hash)))
     }
 
     /// Returns a function that looks up the key of a token, for the proxy. Returns `None` without a token file.
     pub fn key_finder(&self) -> Option<FindKey> {
-        let table = self.table.clone()?;
-        Some(Arc::new(move |token| table.current().get(&token_hash(token)).cloned()))
+        let keys = self.keys.clone()?;
+        Some(Arc::new(move |token| keys.current().get(&token_hash(token)).cloned()))
     }
 
     /// The name that a token has in the file.
     pub(crate) fn name_of(&self, token: &CallerToken) -> Option<Arc<str>> {
-        let table = self.table.as_ref()?.current();
-        let key = table.get(&token.0?)?;
+        let keys = self.keys.as_ref()?.current();
+        let key = keys.get(&token.0?)?;
         Some(Arc::clone(&key.name))
     }
 
     /// True if the headers have a token of the file.
     pub fn has_valid_token(&self, headers: &HeaderMap) -> bool {
-        self.known_token(headers).is_some()
+        self.valid_token(headers).is_some()
     }
 
-    fn known_token(&self, headers: &HeaderMap) -> Option<TokenHash> {
-        let table = self.table.as_ref()?.current();
+    fn valid_token(&self, headers: &HeaderMap) -> Option<TokenHash> {
+        let keys = self.keys.as_ref()?.current();
         let header = headers.get("authorization")?;
         let hash = token_hash(bearer(header.as_bytes())?);
-        table.get(&hash).is_some().then_some(hash)
+        keys.get(&hash).is_some().then_some(hash)
     }
 
     /// Checks that a call may use the tenant of one of its messages.
@@ -94,9 +94,9 @@ impl TenantTokens {
     /// # Errors
     /// PERMISSION_DENIED if the token may not use the tenant, UNAUTHENTICATED if the token was removed from the file.
     pub fn authorize(&self, token: &CallerToken, tenant: &str, right: Right) -> Result<(), Status> {
-        let Some(table) = &self.table else { return Ok(()) };
-        let table = table.current();
-        let Some(key) = token.0.and_then(|hash| table.get(&hash)) else { return Err(self.reject_token()) };
+        let Some(keys) = &self.keys else { return Ok(()) };
+        let keys = keys.current();
+        let Some(key) = token.0.and_then(|hash| keys.get(&hash)) else { return Err(self.reject_token()) };
         if key.allows(right, tenant) {
             self.counts.ok.fetch_add(1, Ordering::Relaxed);
             return Ok(());

@@ -140,9 +140,9 @@ impl TokenReviewer {
         }
         let requested_at = Instant::now();
         let timeout = self.config.timeout;
-        let request = self.request(token, audience.name());
-        let review = tokio::time::timeout(timeout, request).await.map_err(|_| ReviewError::Timeout(timeout))??;
-        let result = self.evaluate(&review.status, audience.name());
+        let call = self.call_api_server(token, audience.name());
+        let response = tokio::time::timeout(timeout, call).await.map_err(|_| ReviewError::Timeout(timeout))??;
+        let result = self.evaluate(&response.status, audience.name());
         if let ReviewResult::Allowed(user) = &result {
             self.add_to_cache(key, user, requested_at);
         }
@@ -174,7 +174,7 @@ impl TokenReviewer {
         }
     }
 
-    async fn request(&self, token: &str, audience: &str) -> Result<TokenReview, ReviewError> {
+    async fn call_api_server(&self, token: &str, audience: &str) -> Result<TokenReview, ReviewError> {
         // The semaphore is never closed, so this always holds a permit.
         let _permit = self.permits.acquire().await;
         let url = &self.config.url;

@@ -8,7 +8,7 @@ use crate::auth::token_file::TokenFileError;
 use crate::auth::token_review::{TokenReviewConfig, TokenReviewer};
 use crate::auth::token_set::TokenSet;
 use crate::auth::{HttpTokens, TenantTokens};
-use crate::config::Config;
+use crate::config::{Config, Settings};
 use crate::finding_codes as codes;
 use crate::time_format::duration;
 use anyhow::anyhow;
@@ -60,7 +60,7 @@ impl ApiKey {
 /// The certificates and token files that were opened at the start. A reload can change their paths, but not add any.
 #[derive(Default)]
 struct StartupFiles {
-    values: Vec<Arc<dyn Reload>>,
+    reloadables: Vec<Arc<dyn Reload>>,
 }
 
 impl StartupFiles {
@@ -79,7 +79,7 @@ impl StartupFiles {
             [content] => Ok(parse(&content.bytes).map_err(|error| content.error(error))?),
             _ => Err(anyhow!("--{flag}: expected one file")),
         })?;
-        self.values.push(value.clone());
+        self.reloadables.push(value.clone());
         Ok(Some(value))
     }
 }
@@ -107,7 +107,7 @@ impl Credentials {
             _ => None,
         };
         for port in grpc.iter().chain(&internal).chain(&node) {
-            startup_files.values.push(port.configs.clone());
+            startup_files.reloadables.push(port.configs.clone());
         }
         let policy = startup_files.open(config, "policy-token-file", TokenSet::parse)?;
         let controller = startup_files.open(config, "controller-token-file", TokenSet::parse)?;
@@ -136,7 +136,7 @@ impl Credentials {
 
     fn reloadables(&self) -> impl Iterator<Item = Arc<dyn Reload>> {
         let api_keys = self.api_keys.iter().map(|key| key.header.clone() as Arc<dyn Reload>);
-        self.startup_files.values.iter().cloned().chain(api_keys)
+        self.startup_files.reloadables.iter().cloned().chain(api_keys)
     }
 
     /// Reloads the files whose contents have changed. Blocking.
@@ -152,7 +152,7 @@ impl Credentials {
     /// The first file that can't be read or is invalid. The message names its flag.
     pub(crate) fn prepare_reload(&self, config: &Config) -> Result<Vec<Commit>, LoadError> {
         let mut commits = Vec::new();
-        for value in &self.startup_files.values {
+        for value in &self.startup_files.reloadables {
             let files = configured_files(config, value.files().iter().map(|file| file.flag));
             commits.extend(prepare_if_paths_differ(value.clone(), files)?);
         }
@@ -166,6 +166,7 @@ impl Credentials {
     /// Findings about expiring certificates, failing TLS handshakes and invalid files.
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
+        // Clients see only the certificate of the gRPC port, so only its expiry fails their calls.
         findings.extend(self.grpc.as_ref().and_then(|port| expiry_finding(port, Severity::Failing)));
         for port in self.internal.iter().chain(&self.node) {
             findings.extend(expiry_finding(port, Severity::Degraded));
@@ -185,7 +186,7 @@ impl Credentials {
 
     /// Returns the numbers of reloads of each value that has a file.
     pub fn reload_counts(&self) -> Vec<ReloadCounts> {
-        self.reloadables().filter(|value| !value.files().is_empty()).map(|value| value.counts()).collect()
+        self.reloadables().filter_map(|value| value.counts()).collect()
     }
 
     /// Returns the ports that use TLS, by name.
@@ -198,29 +199,30 @@ impl Credentials {
     pub fn log_warnings(&self, config: &Config) {
         let settings = &config.settings;
         let is_exposed = |addr: std::net::SocketAddr| !addr.ip().is_loopback();
-        let grpc = settings.grpc_addr;
-        let internal = settings.internal_addr;
-        let node = settings.node_addr;
-        if is_exposed(grpc) && self.grpc.is_none() && settings.tenant_token_file.is_some() {
-            tracing::warn!(addr = %grpc, "--grpc-addr has no TLS: tenants' tokens are sent unencrypted");
+        let Settings { grpc_addr, internal_addr, node_addr, .. } = *settings;
+        if is_exposed(grpc_addr) && self.grpc.is_none() && settings.tenant_token_file.is_some() {
+            tracing::warn!(addr = %grpc_addr, "--grpc-addr has no TLS: tenants' tokens are sent unencrypted");
         }
-        if is_exposed(grpc) && settings.tenant_token_file.is_none() && settings.tls_client_ca_file.is_none() {
+        if is_exposed(grpc_addr) && !settings.authenticates_grpc_callers() {
             tracing::warn!(
-                addr = %grpc,
+                addr = %grpc_addr,
                 "--grpc-addr has no authentication: anyone who can connect can read and change all entries"
             );
         }
-        if is_exposed(internal) && !self.http_tokens.is_configured() {
-            tracing::warn!(addr = %internal, "--internal-addr needs no token: anyone who can connect can set policies");
-        }
-        if is_exposed(internal) && self.internal.is_none() && self.http_tokens.is_configured() {
+        if is_exposed(internal_addr) && !self.http_tokens.is_configured() {
             tracing::warn!(
-                addr = %internal,
+                addr = %internal_addr,
+                "--internal-addr needs no token: anyone who can connect can set policies"
+            );
+        }
+        if is_exposed(internal_addr) && self.internal.is_none() && self.http_tokens.is_configured() {
+            tracing::warn!(
+                addr = %internal_addr,
                 "--internal-addr has no TLS: the controller's tokens are sent unencrypted"
             );
         }
-        if is_exposed(node) && self.node.is_none() {
-            tracing::warn!(addr = %node, "--node-addr has no TLS: anyone who can connect can change all data");
+        if is_exposed(node_addr) && self.node.is_none() {
+            tracing::warn!(addr = %node_addr, "--node-addr has no TLS: anyone who can connect can change all data");
         }
     }
 }

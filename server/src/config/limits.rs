@@ -34,7 +34,7 @@ pub struct FixedLimits {
     /// Maximum number of concurrent calls on the gRPC port, including streams.
     pub max_concurrent_calls: usize,
     /// Maximum number of concurrent calls (HTTP/2 streams) per gRPC connection.
-    pub max_concurrent_streams: u32,
+    pub max_calls_per_connection: u32,
     /// Maximum number of open ingest streams (ReportCacheState). The limit reserves capacity for lookups.
     pub max_ingest_streams: usize,
     /// Minimum delay between a peer becoming ready and asking clients to reconnect. It exceeds the 30 s for which DNS
@@ -72,7 +72,7 @@ impl Default for FixedLimits {
         let calls_per_connection = (max_concurrent_calls / 8).clamp(MIN_CALLS_PER_CONNECTION, MAX_CALLS_PER_CONNECTION);
         Self {
             max_concurrent_calls,
-            max_concurrent_streams: calls_per_connection as u32,
+            max_calls_per_connection: calls_per_connection as u32,
             max_ingest_streams: (max_concurrent_calls / 2).min(MAX_INGEST_STREAMS),
             rebalance_delay: Duration::from_secs(40),
             call_timeout: CALL_TIMEOUT,
@@ -125,6 +125,6 @@ impl Config {
     }
 }
 
-fn saturating_usize(number: u64) -> usize {
+pub(super) fn saturating_usize(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }

@@ -53,7 +53,7 @@ fn check_bytes(node_bytes: u64, configured_bytes: u64) -> Result<(), TooLittleMe
 
 /// Returns the memory limit of this process.
 pub fn node_bytes() -> u64 {
-    limit(Path::new("/")).unwrap_or(ASSUMED_BYTES)
+    read_lowest_limit(Path::new("/")).unwrap_or(ASSUMED_BYTES)
 }
 
 /// True if the process uses almost all of its memory. Pages of files don't count, since the kernel can reclaim them.
@@ -73,7 +73,7 @@ pub(super) fn default_index_bytes() -> u64 {
 }
 
 /// Returns the lowest of the machine's memory and the limits of this process's cgroups, in the file system at `root`.
-fn limit(root: &Path) -> Option<u64> {
+fn read_lowest_limit(root: &Path) -> Option<u64> {
     let machine = machine_bytes(root)?;
     let cgroups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     Some(cgroups.lines().filter_map(|line| cgroup_limit(root, line)).fold(machine, u64::min))
@@ -122,12 +122,15 @@ mod tests {
         let write = |path: &str, text: &str| {
             std::fs::create_dir_all(root.path().join(path).parent().unwrap()).unwrap();
             std::fs::write(root.path().join(path), text).unwrap();
-            limit(root.path())
         };
-        assert_eq!(write("proc/meminfo", "MemTotal:        8000 kB\nMemFree: 1 kB\n"), Some(8_192_000));
+        write("proc/meminfo", "MemTotal:        8000 kB\nMemFree: 1 kB\n");
+        assert_eq!(read_lowest_limit(root.path()), Some(8_192_000));
         write("proc/self/cgroup", "4:memory:/docker/a\n0::/pod/container\n");
-        assert_eq!(write("sys/fs/cgroup/pod/container/memory.max", "max\n"), Some(8_192_000));
-        assert_eq!(write("sys/fs/cgroup/pod/memory.max", "5000\n"), Some(5_000));
-        assert_eq!(write("sys/fs/cgroup/memory/memory.limit_in_bytes", "4000\n"), Some(4_000));
+        write("sys/fs/cgroup/pod/container/memory.max", "max\n");
+        assert_eq!(read_lowest_limit(root.path()), Some(8_192_000));
+        write("sys/fs/cgroup/pod/memory.max", "5000\n");
+        assert_eq!(read_lowest_limit(root.path()), Some(5_000));
+        write("sys/fs/cgroup/memory/memory.limit_in_bytes", "4000\n");
+        assert_eq!(read_lowest_limit(root.path()), Some(4_000));
     }
 }

@@ -129,7 +129,7 @@ impl Config {
     /// The settings file or the policy file can't be read or parsed, or settings are invalid.
     pub fn resolve(args: &ServeArgs, host_name: Option<&str>) -> Result<Self, ConfigError> {
         let file = args.config.as_deref().map(|path| SettingsFile::read(path, &args.overrides)).transpose()?;
-        let text = file.as_ref().map(SettingsFile::first_text);
+        let text = file.as_ref().map(SettingsFile::initial_text);
         let raw = sources::merge(&all_specs(args.extension), &args.overrides, text)?;
         let running_extension = args.extension.filter(|extension| is_enabled(extension, &raw));
         let valid = validate::validate(&raw, running_extension, host_name).map_err(ConfigError::Problems)?;

@@ -1,6 +1,6 @@
 //! Conversion of the settings to the configuration types of the other crates.
 
-use crate::config::limits::{MAX_PROMPT_BYTES, MAX_TOKEN_IDS};
+use crate::config::limits::{MAX_PROMPT_BYTES, MAX_TOKEN_IDS, saturating_usize};
 use crate::config::{Config, memory};
 use prefixd_index::RankConfig;
 use prefixd_index::command::{ClusterMeta, TenantLimits};
@@ -33,10 +33,10 @@ impl Config {
                 sweep_interval: settings.sweep_interval,
                 audit_interval: settings.audit_interval,
                 max_staleness: settings.max_staleness,
-                replica_timeout: settings.replica_timeout,
+                replica_timeout: (!settings.replica_timeout.is_zero()).then_some(settings.replica_timeout),
             },
             limits: Limits {
-                memory_bytes: usize::try_from(memory::node_bytes()).unwrap_or(usize::MAX),
+                memory_bytes: saturating_usize(memory::node_bytes()),
                 queue_bytes: self.write_queue_bytes(),
                 snapshot_log_entries: settings.snapshot_log_entries,
                 keep_log_entries: settings.keep_log_entries,
@@ -56,7 +56,7 @@ impl Config {
     /// Connection limit of the gRPC port. If callers authenticate, a full port evicts a connection of the caller
     /// that has the most.
     pub fn grpc_connections(&self) -> ConnectionLimiter {
-        if self.settings.tenant_token_file.is_some() || self.settings.tls_client_ca_file.is_some() {
+        if self.settings.authenticates_grpc_callers() {
             ConnectionLimiter::evicting_largest_caller(self.max_connections())
         } else {
             ConnectionLimiter::new(self.max_connections())

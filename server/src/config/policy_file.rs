@@ -47,8 +47,7 @@ pub struct PolicyFile {
     path: PathBuf,
     /// Result of the last read, valid or not, so that each change is reported once.
     last_read: Result<Vec<u8>, io::ErrorKind>,
-    /// The last valid policy set.
-    set: PolicySet,
+    last_valid: PolicySet,
 }
 
 /// Result of reading the file again.
@@ -65,8 +64,8 @@ impl PolicyFile {
     /// A file that can't be read or parsed; the message starts with its path.
     pub fn open(path: PathBuf) -> Result<Self, PolicyFileError> {
         let content = read(&path).map_err(|error| PolicyFileError::new(&path, error))?;
-        let set = parse(&path, &content)?;
-        Ok(Self { path, last_read: Ok(content), set })
+        let last_valid = parse(&path, &content)?;
+        Ok(Self { path, last_read: Ok(content), last_valid })
     }
 
     /// Reads the file again, and parses it if it has changed. After an error, the last valid set stays in use.
@@ -79,7 +78,7 @@ impl PolicyFile {
         }
         self.last_read = this_read;
         let content = content.map_err(|error| PolicyFileError::new(&self.path, error))?;
-        self.set = parse(&self.path, &content)?;
+        self.last_valid = parse(&self.path, &content)?;
         Ok(Reload::Changed)
     }
 
@@ -108,14 +107,14 @@ impl PolicyFile {
                     tracing::error!(%error, "policy file is invalid, keeping its previous content");
                 }
             }
-            if node.is_leader() && node.view().policies() != self.set {
+            if node.is_leader() && node.view().policies() != self.last_valid {
                 self.propose(&node).await;
             }
         }
     }
 
     async fn propose(&self, node: &Node) {
-        match node.propose(Command::SetPolicy(self.set.clone())).await {
+        match node.propose(Command::SetPolicy(self.last_valid.clone())).await {
             Ok(index) => {
                 let file = self.path.display();
                 tracing::info!(target: audit::TARGET, %file, index, "proposed the policy file to the cluster");
@@ -136,14 +135,13 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
 /// Invalid content; the message starts with the path.
 pub fn parse(path: &Path, content: &[u8]) -> Result<PolicySet, PolicyFileError> {
     let is_yaml = path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml");
-    let set = if is_yaml {
-        let document: PolicyDocument =
-            serde_yaml_ng::from_slice(content).map_err(|error| PolicyFileError::new(path, error))?;
-        document.into_set()
-    } else {
-        policy::decode(content)
-    };
-    set.map_err(|error| PolicyFileError::new(path, error))
+    let set = if is_yaml { parse_yaml(content) } else { policy::decode(content).map_err(Cause::from) };
+    set.map_err(|cause| PolicyFileError::new(path, cause))
+}
+
+fn parse_yaml(content: &[u8]) -> Result<PolicySet, Cause> {
+    let document: PolicyDocument = serde_yaml_ng::from_slice(content)?;
+    Ok(document.into_set()?)
 }
 
 #[cfg(test)]
@@ -194,24 +192,24 @@ mod tests {
         let path = dir.path().join("policy.json");
         std::fs::write(&path, JSON).unwrap();
         let mut file = PolicyFile::open(path.clone()).unwrap();
-        let valid = file.set.clone();
+        let valid = file.last_valid.clone();
         assert_eq!(file.reload().unwrap(), Reload::Unchanged);
         for invalid in ["{", r#"{"version":9}"#] {
             std::fs::write(&path, invalid).unwrap();
             assert!(file.reload().is_err(), "{invalid}");
             assert_eq!(file.reload().unwrap(), Reload::Unchanged);
-            assert_eq!(file.set, valid);
+            assert_eq!(file.last_valid, valid);
         }
         std::fs::remove_file(&path).unwrap();
         assert!(file.reload().is_err());
         assert_eq!(file.reload().unwrap(), Reload::Unchanged);
-        assert_eq!(file.set, valid);
+        assert_eq!(file.last_valid, valid);
         std::fs::write(&path, JSON).unwrap();
         assert_eq!(file.reload().unwrap(), Reload::Changed);
-        assert_eq!(file.set, valid);
+        assert_eq!(file.last_valid, valid);
         std::fs::write(&path, r#"{"version":7}"#).unwrap();
         assert_eq!(file.reload().unwrap(), Reload::Changed);
-        assert_eq!(file.set, PolicySet::default());
+        assert_eq!(file.last_valid, PolicySet::default());
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! Decides what a changed settings file means for a running node. [`crate::startup::reload`] applies the result.
 //!
 //! The *running* configuration is the one in use. The *wanted* configuration is the one that a restart would produce.
-//! The *first* file is the content with which the node started.
 
 use crate::config::args::all_specs;
 use crate::config::credentials::Credentials;
@@ -38,7 +37,7 @@ impl Change {
         let wanted_values = merge(&specs, &file.overrides, Some(text)).map_err(one_line)?;
         let edit = FileEdit::parse(&specs, file, text).map_err(one_line)?;
         // These two checks catch a file that was read while it was being written.
-        if content.trim().is_empty() && !file.first_content.trim().is_empty() {
+        if content.trim().is_empty() && !file.initial_content.trim().is_empty() {
             bail!("the file is empty");
         }
         if let Some(key) = implicitly_unset_key(&specs, &running.raw, &wanted_values) {
@@ -49,7 +48,7 @@ impl Change {
         let changed = specs.iter().filter(|spec| running.raw.text(spec.key) != wanted.raw.text(spec.key));
         let (applied, mut needs_restart): (Vec<&SettingSpec>, Vec<_>) =
             changed.partition(|spec| running.can_reload(spec, &wanted));
-        for spec in running.settings_that_toggle_extension(&edit.first, &wanted.raw) {
+        for spec in running.settings_that_toggle_extension(&edit.initial, &wanted.raw) {
             if !has_key(&needs_restart, spec.key) {
                 needs_restart.push(spec);
             }
@@ -70,21 +69,21 @@ impl Change {
     }
 }
 
-/// The values of the first and the new file, without flags and environment variables.
+/// The values of the file at the node's start and now, without flags and environment variables.
 struct FileEdit {
-    first: RawSettings,
+    initial: RawSettings,
     new: RawSettings,
 }
 
 impl FileEdit {
     fn parse(specs: &[&SettingSpec], file: &SettingsFile, new: FileText<'_>) -> Result<Self, ConfigError> {
         let parse = |text| merge(specs, &Overrides::default(), Some(text));
-        Ok(Self { new: parse(new)?, first: parse(file.first_text())? })
+        Ok(Self { new: parse(new)?, initial: parse(file.initial_text())? })
     }
 
     /// True if the file gives a setting a new value that even a restart wouldn't use.
     fn is_overridden(&self, key: &str, wanted: &Config) -> bool {
-        let is_edited = !self.new.is_default(key) && self.new.get(key) != self.first.get(key);
+        let is_edited = !self.new.is_default(key) && self.new.get(key) != self.initial.get(key);
         is_edited && self.new.text(key) != wanted.raw.text(key)
     }
 }
@@ -112,20 +111,20 @@ impl Config {
 
     /// Returns the settings that were added or removed, if a restart with `wanted` would start or stop the extension.
     /// Comparing values would miss them, because a setting starts the extension even if it has its default value.
-    fn settings_that_toggle_extension(&self, first: &RawSettings, wanted: &RawSettings) -> Vec<&'static SettingSpec> {
+    fn settings_that_toggle_extension(&self, initial: &RawSettings, wanted: &RawSettings) -> Vec<&'static SettingSpec> {
         let Some(extension) = self.extension_settings else { return Vec::new() };
         let would_run = is_enabled(extension, wanted);
         if would_run == self.extension.is_some() {
             return Vec::new();
         }
-        extension.specs.iter().filter(|spec| first.is_default(spec.key) != wanted.is_default(spec.key)).collect()
+        extension.specs.iter().filter(|spec| initial.is_default(spec.key) != wanted.is_default(spec.key)).collect()
     }
 
     /// True if a setting can take its wanted value without a restart.
     fn can_reload(&self, spec: &SettingSpec, wanted: &Self) -> bool {
         let key = spec.key;
         let is_extension_key =
-            self.extension_settings.is_some_and(|extension| extension.specs.iter().any(|spec| spec.key == key));
+            self.extension_settings.is_some_and(|extension| extension.specs.iter().any(|other| other.key == key));
         let would_start_extension = is_extension_key && self.extension.is_none();
         !would_start_extension && spec.reloading.allows(self.raw.text(key), wanted.raw.text(key))
     }
@@ -219,9 +218,9 @@ mod tests {
         Example::parse(change.config.raw()).unwrap().servers
     }
 
-    fn change(first: &str, new: &str) -> anyhow::Result<Change> {
+    fn change(initial: &str, new: &str) -> anyhow::Result<Change> {
         let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&file, first).unwrap();
+        std::fs::write(&file, initial).unwrap();
         let args = ServeArgs { config: Some(file.path().into()), extension: Some(&EXAMPLE), ..ServeArgs::default() };
         let args = args.with_environment(|name| (name == "PREFIXD_LOG_LEVEL").then(|| "warn".to_owned()));
         let config = Config::resolve(&args, None).unwrap();
@@ -245,8 +244,8 @@ mod tests {
 
     #[test]
     fn each_changed_setting_is_applied_or_named() {
-        let first = "tenant_token_file = 'a'\nservers = 'a'";
-        let change = change(first, "servers = 'b'\nkeep_log_entries = 7\nlog_level = 'info'").unwrap();
+        let initial = "tenant_token_file = 'a'\nservers = 'a'";
+        let change = change(initial, "servers = 'b'\nkeep_log_entries = 7\nlog_level = 'info'").unwrap();
         assert_eq!(change.applied, ["servers"]);
         assert_eq!(change.needs_restart, ["tenant_token_file", "keep_log_entries"]);
         assert_eq!(change.overridden, ["log_level is overridden by PREFIXD_LOG_LEVEL"]);

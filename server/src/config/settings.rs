@@ -238,6 +238,11 @@ settings_table! {
 }
 
 impl Settings {
+    /// True if callers of the gRPC port need a token or a certificate.
+    pub(super) fn authenticates_grpc_callers(&self) -> bool {
+        self.tenant_token_file.is_some() || self.tls_client_ca_file.is_some()
+    }
+
     /// Returns the ports of the index service, each with the key of its setting.
     pub fn ports(&self) -> [(&'static str, SocketAddr); 4] {
         [

@@ -22,7 +22,7 @@ pub struct Overrides {
 pub(crate) struct SettingsFile {
     pub(crate) path: PathBuf,
     /// The content with which the node started.
-    pub(crate) first_content: String,
+    pub(crate) initial_content: String,
     pub(super) overrides: Overrides,
 }
 
@@ -30,13 +30,13 @@ impl SettingsFile {
     pub(super) fn read(path: &Path, overrides: &Overrides) -> Result<Self, ConfigError> {
         let path = path.to_owned();
         match std::fs::read_to_string(&path) {
-            Ok(first_content) => Ok(Self { path, first_content, overrides: overrides.clone() }),
+            Ok(initial_content) => Ok(Self { path, initial_content, overrides: overrides.clone() }),
             Err(source) => Err(ConfigError::Read { path, source }),
         }
     }
 
-    pub(super) fn first_text(&self) -> FileText<'_> {
-        FileText { path: &self.path, content: &self.first_content }
+    pub(super) fn initial_text(&self) -> FileText<'_> {
+        FileText { path: &self.path, content: &self.initial_content }
     }
 }
 
@@ -60,7 +60,7 @@ pub(super) fn merge(
     let mut problems = Vec::new();
     let mut settings = BTreeMap::new();
     for spec in specs {
-        match choose_source(spec, overrides, file.as_ref()) {
+        match merge_setting(spec, overrides, file.as_ref()) {
             Ok(setting) => _ = settings.insert(spec.key, setting),
             Err(problem) => problems.push(problem),
         }
@@ -68,7 +68,7 @@ pub(super) fn merge(
     if problems.is_empty() { Ok(RawSettings::new(settings)) } else { Err(ConfigError::Problems(problems)) }
 }
 
-fn choose_source(
+fn merge_setting(
     spec: &SettingSpec,
     overrides: &Overrides,
     file: Option<&ParsedFile<'_>>,

@@ -70,7 +70,7 @@ impl AncestorSearch {
     pub(crate) fn start(node: Node, lookups: Arc<RecentLookups>) -> Arc<Self> {
         let search = Arc::new(Self { node, lookups, extension: OnceLock::new(), search_lock: Arc::default() });
         let weak = Arc::downgrade(&search);
-        search.node.add_responder(move |message| {
+        search.node.add_call_handler(move |message| {
             let request = IndexCall::decode(message).ok()?.find_ancestors?;
             let search = weak.upgrade()?;
             let answer = async move { search.find_locally(request).await.into_response().encode_to_vec().into() };
@@ -88,7 +88,7 @@ impl AncestorSearch {
     /// that node may know another candidate.
     pub async fn find(&self, request: FindAncestorsRequest) -> FindAncestorsResponse {
         let members = self.node.polled_members();
-        let peer_names = self.node.other_members().map(|(_own_id, names)| names).unwrap_or_default();
+        let peer_names = self.node.other_members().map(|others| others.names).unwrap_or_default();
         let peers = members.members.iter().filter(|member| peer_names.contains_key(&member.node_id));
         let peer_searches = join_all(peers.map(|peer| self.find_on_peer(peer, &request)));
         let (local, mut results) = tokio::join!(self.find_locally(request.clone()), peer_searches);

@@ -5,7 +5,7 @@
 //! share one answer while the index doesn't change.
 
 use crate::grpc::GrpcContext;
-use crate::grpc::call_bytes::UnreclaimableBytes;
+use crate::grpc::call_bytes::UnevictableBytes;
 use crate::grpc::caller::Caller;
 use crate::grpc::request_body::PREFIX_BYTES;
 use http_body_util::{BodyExt, Full};
@@ -32,7 +32,7 @@ pub(super) struct EncodedAnswer(Arc<ChargedAnswer>);
 /// An encoded message with its gRPC prefix.
 struct ChargedAnswer {
     frame: Vec<u8>,
-    _held: UnreclaimableBytes,
+    _held: UnevictableBytes,
 }
 
 impl AsRef<[u8]> for EncodedAnswer {
@@ -101,7 +101,7 @@ impl GrpcContext {
     /// # Errors
     /// RESOURCE_EXHAUSTED if the caller already holds too much.
     pub(super) fn encode_answer(&self, message: &impl Message, caller: Caller) -> Result<EncodedAnswer, Status> {
-        let held = UnreclaimableBytes::new(self.call_bytes.clone(), caller, message.encoded_len())?;
+        let held = UnevictableBytes::new(self.byte_budget.clone(), caller, message.encoded_len())?;
         Ok(EncodedAnswer(Arc::new(ChargedAnswer { frame: encode(message), _held: held })))
     }
 

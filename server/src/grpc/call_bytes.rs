@@ -1,8 +1,8 @@
 //! Limits the memory of the messages on the gRPC port, so that no caller can starve the others.
 //!
 //! Half of the budget is for requests that are being received. When that half is full, the largest request of the
-//! caller with the most bytes is *evicted*: its call fails. The other half is for answers that aren't sent yet. Answers
-//! can't be evicted, so a caller may hold only as many bytes as are free.
+//! caller with the most bytes is *evicted*: its call fails. The other half is for *unevictable* messages: unsent
+//! answers, and received requests that are being decoded. There, a caller may hold only as many bytes as are free.
 
 use crate::grpc::caller::Caller;
 use crate::metrics::Metrics;
@@ -22,8 +22,8 @@ const UNCHARGED_BYTES: usize = 16 << 10;
 
 /// The memory budget of all calls.
 pub(super) struct ByteBudget {
-    /// Maximum bytes of all requests, and separately of all answers.
-    limit_per_direction: usize,
+    /// Maximum bytes of the requests that are being received, and separately of the unevictable messages.
+    limit_per_half: usize,
     held: Mutex<Held>,
     metrics: Arc<Metrics>,
 }
@@ -32,7 +32,7 @@ pub(super) struct ByteBudget {
 #[derive(Default)]
 struct Held {
     request_bytes: CallerUsage<Caller>,
-    answer_bytes: CallerUsage<Caller>,
+    unevictable_bytes: CallerUsage<Caller>,
     /// The requests whose sizes add up to `request_bytes`, by id.
     requests: HashMap<u64, ChargedRequest>,
     last_id: u64,
@@ -56,6 +56,10 @@ struct EvictionSignal {
 }
 
 impl Held {
+    fn total(&self) -> usize {
+        self.request_bytes.total() + self.unevictable_bytes.total()
+    }
+
     fn new_request(&mut self, caller: Caller) -> ChargedRequest {
         self.last_id += 1;
         ChargedRequest { id: self.last_id, caller, bytes: 0, eviction: Arc::default() }
@@ -93,15 +97,14 @@ impl Held {
 
 impl ByteBudget {
     pub(super) fn new(limit: usize, metrics: Arc<Metrics>) -> Arc<Self> {
-        Arc::new(Self { limit_per_direction: limit / 2, held: Mutex::default(), metrics })
+        Arc::new(Self { limit_per_half: limit / 2, held: Mutex::default(), metrics })
     }
 
     /// Runs `change` under the lock, and updates the gauge.
     fn with_held<R>(&self, change: impl FnOnce(&mut Held) -> R) -> R {
         let mut held = self.held.lock();
         let result = change(&mut held);
-        let total = held.request_bytes.total() + held.answer_bytes.total();
-        self.metrics.connections.call_bytes.store(total as u64, Relaxed);
+        self.metrics.connections.call_bytes.store(held.total() as u64, Relaxed);
         result
     }
 
@@ -142,7 +145,7 @@ impl RequestBytes {
         let has_room = self.budget.with_held(|held| {
             // Another thread may have evicted the request since the check above.
             let is_evicted = self.charged.as_ref().is_some_and(|request| !held.requests.contains_key(&request.id));
-            if is_evicted || !held.make_room(&self.caller, extra, self.budget.limit_per_direction) {
+            if is_evicted || !held.make_room(&self.caller, extra, self.budget.limit_per_half) {
                 return false;
             }
             let request = self.charged.get_or_insert_with(|| held.new_request(self.caller));
@@ -175,27 +178,27 @@ impl Drop for RequestBytes {
 }
 
 /// Charges an answer or a fully received request to the budget until dropped.
-pub(super) struct UnreclaimableBytes {
+pub(super) struct UnevictableBytes {
     budget: Arc<ByteBudget>,
     caller: Caller,
     bytes: usize,
 }
 
-impl UnreclaimableBytes {
-    /// Charges `bytes` to the caller's share for answers.
+impl UnevictableBytes {
+    /// Charges `bytes` to the caller's share for unevictable messages.
     ///
     /// # Errors
     /// RESOURCE_EXHAUSTED if the caller may not hold that much.
     pub(super) fn new(budget: Arc<ByteBudget>, caller: Caller, bytes: usize) -> Result<Self, Status> {
         let has_room =
-            budget.with_held(|held| held.answer_bytes.add_within_share(&caller, bytes, budget.limit_per_direction));
+            budget.with_held(|held| held.unevictable_bytes.add_within_share(&caller, bytes, budget.limit_per_half));
         if has_room { Ok(Self { budget, caller, bytes }) } else { Err(budget.reject()) }
     }
 }
 
-impl Drop for UnreclaimableBytes {
+impl Drop for UnevictableBytes {
     fn drop(&mut self) {
-        self.budget.with_held(|held| held.answer_bytes.remove(&self.caller, self.bytes));
+        self.budget.with_held(|held| held.unevictable_bytes.remove(&self.caller, self.bytes));
     }
 }
 
@@ -210,15 +213,15 @@ mod tests {
     }
 
     fn total(budget: &ByteBudget) -> usize {
-        budget.with_held(|held| held.request_bytes.total() + held.answer_bytes.total())
+        budget.with_held(|held| held.total())
     }
 
     #[test]
     fn the_caller_that_holds_most_makes_space_for_others() {
         let budget = ByteBudget::new(64 * MIB, Arc::default());
         let hold = |port: u16| {
-            let mut held = RequestBytes::new(budget.clone(), caller(port));
-            held.grow_to(MIB).is_ok().then_some(held)
+            let mut request = RequestBytes::new(budget.clone(), caller(port));
+            request.grow_to(MIB).is_ok().then_some(request)
         };
         let mut held: Vec<_> = std::iter::from_fn(|| hold(1)).collect();
         assert_eq!(held.len(), 32);
@@ -228,7 +231,7 @@ mod tests {
             assert_eq!(total(&budget), 32 * MIB);
         }
         assert!(hold(33).is_none(), "all callers hold the same");
-        let evicted = held.iter_mut().filter_map(|held| held.grow_to(1).err()).count();
+        let evicted = held.iter_mut().filter_map(|request| request.grow_to(1).err()).count();
         assert_eq!(evicted, 31);
         drop(held);
         assert_eq!(total(&budget), 0);
@@ -253,7 +256,7 @@ mod tests {
         let budget = ByteBudget::new(64 * MIB, Arc::default());
         let mut held = Vec::new();
         for (port, expected) in [(1, 16), (2, 8), (3, 4)] {
-            let own = std::iter::from_fn(|| UnreclaimableBytes::new(budget.clone(), caller(port), MIB).ok());
+            let own = std::iter::from_fn(|| UnevictableBytes::new(budget.clone(), caller(port), MIB).ok());
             let own: Vec<_> = own.collect();
             assert_eq!(own.len(), expected);
             held.extend(own);

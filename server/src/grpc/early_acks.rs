@@ -62,7 +62,7 @@ impl GrpcContext {
         let AckMode::Early { connection, generation } = mode else { return Err(deltas) };
         let may_be_early = match self.default_ack {
             // `--default-ack` concerns only reports. Removals are acknowledged early in both modes.
-            DefaultAck::Commit => self.are_removals(&deltas),
+            DefaultAck::Commit => self.is_small_removal(&deltas),
             DefaultAck::Queued => is_small_report(&deltas),
         };
         if !may_be_early {
@@ -88,7 +88,7 @@ impl GrpcContext {
     }
 
     /// True if all deltas are removals, and demote at most [`MAX_EARLY_BLOCKS`] blocks in total.
-    fn are_removals(&self, deltas: &[Delta]) -> bool {
+    fn is_small_removal(&self, deltas: &[Delta]) -> bool {
         let mut demoted_blocks = 0;
         let mut scratch = LookupScratch::default();
         for delta in deltas {
@@ -127,7 +127,7 @@ impl GrpcContext {
     }
 }
 
-/// True if the deltas affect at most [`MAX_EARLY_BLOCKS`] blocks, and none is from a registered engine.
+/// True if the deltas affect at most [`MAX_EARLY_BLOCKS`] blocks, and include no AllCleared or [`Delta::Engine`].
 fn is_small_report(deltas: &[Delta]) -> bool {
     let mut blocks = 0;
     for delta in deltas {

@@ -7,10 +7,10 @@
 //! Responses name the current *eviction period*. A full index evicts the prompts of the earliest period first.
 
 use crate::auth::tenants::Right;
-use crate::grpc::GrpcContext;
 use crate::grpc::ancestors::AncestorSearch;
 use crate::grpc::drain::stopping_status;
 use crate::grpc::service::authorize;
+use crate::grpc::{GrpcContext, no_cluster_status};
 use crate::health::HealthSampler;
 use crate::live::IndexLiveState;
 use crate::metrics::Metrics;
@@ -125,8 +125,7 @@ impl EngineReporting {
         check_address: CheckAddress<'_>,
     ) -> Result<wire::RegisterResponse, Status> {
         self.check_not_stopping()?;
-        let cluster_id =
-            self.node.cluster_id().ok_or_else(|| Status::unavailable("this node belongs to no cluster yet"))?;
+        let cluster_id = self.node.cluster_id().ok_or_else(no_cluster_status)?;
         let mut registration = engines::registration(message, cluster_id)?;
         registration.info.is_from_node = registrant == Registrant::Node;
         // A replica without an address is only found by lookups.
@@ -183,7 +182,7 @@ impl EngineReporting {
         let mut drops = DropCounts::default();
         let report = engines::report(message, &mut drops);
         self.metrics.ingest.count_drops(&drops);
-        let report = report?;
+        let mut report = report?;
         let id = report.replica_id();
         for (reason, count) in drops.iter() {
             // The response has no field for the returned warning.
@@ -191,30 +190,33 @@ impl EngineReporting {
         }
         // An empty report may bypass the log, so this node's count of entries could be stale.
         let has_changes = !report.is_empty();
-        let result = self.submit_report(report).await?;
+        self.split_off_heartbeat(&id, &mut report);
+        let result = self.submit_report(&id, report).await?;
         let entries = (has_changes && result == ReportResult::Accepted).then(|| self.node.view().entries_of(&id));
         let period = if has_period { self.period() } else { NO_PERIOD };
         Ok(wire::ReportResponse { result: result.into(), period, entries })
     }
 
-    async fn submit_report(&self, mut report: EngineDelta) -> Result<ReportResult, Status> {
-        let id = report.replica_id();
-        let epoch = report.epoch;
-        // The stats are shared as a heartbeat instead of being logged.
+    /// Moves the stats of a report into a heartbeat, so that they aren't logged. An empty report is a heartbeat too.
+    fn split_off_heartbeat(&self, id: &ReplicaId, report: &mut EngineDelta) {
         let stats = report.update.stats.take();
         if stats.is_some() || report.is_empty() {
             // The fields that a report lacks keep the values of the last heartbeat. The message carries only
             // `at_us - current_us`, so two zeros mean that the reports have no delay.
-            let last = self.node.view().heartbeat(&id).unwrap_or_default();
-            let heartbeat = Heartbeat { epoch, at_us: 0, current_us: 0, stats, ..last };
+            let last = self.node.view().heartbeat(id).unwrap_or_default();
+            let heartbeat = Heartbeat { epoch: report.epoch, at_us: 0, current_us: 0, stats, ..last };
             self.index_live.publish_heartbeat(engines::heartbeat_message(id.clone(), &heartbeat));
         }
-        if report.is_empty() && !self.needs_report(&id, epoch) {
+    }
+
+    async fn submit_report(&self, id: &ReplicaId, report: EngineDelta) -> Result<ReportResult, Status> {
+        let epoch = report.epoch;
+        if report.is_empty() && !self.needs_report(id, epoch) {
             return Ok(ReportResult::Accepted);
         }
         let min_traced_duration = Duration::ZERO;
         submit_traced(&self.node, vec![Delta::Engine(Box::new(report))], min_traced_duration).await?;
-        Ok(match self.epoch_in_this_cluster(&id) {
+        Ok(match self.epoch_in_this_cluster(id) {
             Some(current) if current == epoch => ReportResult::Accepted,
             Some(current) if current > epoch => ReportResult::Replaced,
             Some(_) | None => ReportResult::NotRegistered,
@@ -232,8 +234,8 @@ impl EngineReporting {
     /// Epoch of a replica, if it was registered in this cluster. After a restore or a recovery, the index may lack
     /// reports, so the sidecar must register again and resend all blocks.
     fn epoch_in_this_cluster(&self, id: &ReplicaId) -> Option<u64> {
-        let (epoch, cluster_id) = self.node.view().epoch_and_cluster_id(id)?;
-        (Some(cluster_id) == self.node.cluster_id()).then_some(epoch)
+        let registered = self.node.view().epoch_and_cluster_id(id)?;
+        (Some(registered.cluster_id) == self.node.cluster_id()).then_some(registered.epoch)
     }
 
     /// Start of the current eviction period, in microseconds of cluster time.

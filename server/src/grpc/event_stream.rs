@@ -9,7 +9,7 @@ use crate::grpc::caller::Caller;
 use crate::grpc::drain::stopping_status;
 use crate::grpc::lookup::{APPLIED_INDEX, STALE_MS};
 use crate::grpc::streams::{OpenStream, QUEUE_LENGTH, Responses, send, serve};
-use crate::grpc::{CLUSTER_HEADER, GrpcContext};
+use crate::grpc::{CLUSTER_HEADER, GrpcContext, no_cluster_status};
 use prefixd_index::{CacheChange, ChangeKind, EntryFilter, ListedEntry, Listing, ListingPage};
 use prefixd_proto::inferencecache::cache_event::Type;
 use prefixd_proto::inferencecache::{CacheEvent, StreamEventsRequest};
@@ -30,7 +30,7 @@ const LOG_ENTRIES_PER_READ: usize = 64;
 /// Minimum time between two reads of a stream, so that a busy stream reads in batches.
 const READ_INTERVAL: Duration = Duration::from_millis(5);
 /// Average time that a client may take for a page of a listing.
-const PAGE_ALLOWANCE: Duration = Duration::from_millis(500);
+const TIME_PER_PAGE: Duration = Duration::from_millis(500);
 /// Staleness of the node above which an idle stream ends. Idle streams also check it at this interval.
 const MAX_STALENESS: Duration = Duration::from_secs(3);
 /// A `log_position` numbers the events of one log entry, starting at 1. This value follows all of them.
@@ -46,16 +46,14 @@ impl GrpcContext {
         let open = OpenStream::new(self, caller)?;
         let (sender, responses) = mpsc::channel(QUEUE_LENGTH);
         let applied_index = self.node.applied_index();
-        let Some(cluster_id) = self.node.cluster_id() else {
-            return Err(Status::unavailable("this node belongs to no cluster yet"));
-        };
+        let cluster_id = self.node.cluster_id().ok_or_else(no_cluster_status)?;
         let cluster_id = format!("{cluster_id:032x}");
         let start = Start::of(&request, &cluster_id);
         let cursor = match start {
             Start::AfterPosition => {
                 Cursor { log_index: request.after_log_index, events_read: request.after_log_position }
             }
-            Start::NextEvent | Start::Listing | Start::MissedEvents => Cursor::after(applied_index),
+            Start::NextEvent | Start::Listing | Start::InvalidPosition => Cursor::after(applied_index),
         };
         let headers = self.resume_headers(applied_index, &cluster_id);
         let tenant = request.tenant_id.clone();
@@ -87,8 +85,8 @@ enum Start {
     AfterPosition,
     /// Lists the current index entries first.
     Listing,
-    /// Tells the client that its position is invalid, and continues with the next change.
-    MissedEvents,
+    /// Tells the client that it has missed events, and continues with the next change.
+    InvalidPosition,
 }
 
 impl Start {
@@ -106,7 +104,7 @@ impl Start {
         } else if request.after_cluster_id.is_empty() {
             Self::AfterPosition
         } else {
-            Self::MissedEvents
+            Self::InvalidPosition
         }
     }
 }
@@ -151,7 +149,7 @@ impl EventStream {
     async fn run(mut self, start: Start) -> Result<Infallible, Status> {
         match start {
             Start::Listing => self.send_listing().await?,
-            Start::MissedEvents => self.send_missed_events().await?,
+            Start::InvalidPosition => self.send_missed_events().await?,
             Start::NextEvent | Start::AfterPosition => {}
         }
         let mut applied = self.context.node.watch_applied();
@@ -207,16 +205,16 @@ impl EventStream {
         let tenant = self.request.tenant_id.clone();
         let model = self.request.model_id.clone();
         let mut rest = Some(Listing::new(EntryFilter { tenant, model, ..EntryFilter::default() }));
-        // A token bucket: waiting for the client drains the allowance, and each page refills it by `PAGE_ALLOWANCE`.
-        let mut allowance = context.limits.listing_page_timeout;
+        // Waiting for the client uses up its time, and each page earns it `TIME_PER_PAGE`.
+        let max_time_left = context.limits.listing_page_timeout;
+        let mut time_left = max_time_left;
         while let Some(listing) = rest {
             let page = context.node.list(listing).await.map_err(|_| stopping_status())?;
             let began = Instant::now();
-            let Ok(delivery) = timeout(allowance, self.send_page(&page)).await else {
+            let Ok(delivery) = timeout(time_left, self.send_page(&page)).await else {
                 return Err(Status::resource_exhausted("you read the listing too slowly"));
             };
-            allowance = allowance.saturating_sub(began.elapsed()) + PAGE_ALLOWANCE;
-            allowance = allowance.min(context.limits.listing_page_timeout);
+            time_left = max_time_left.min(time_left.saturating_sub(began.elapsed()) + TIME_PER_PAGE);
             if delivery? == Delivery::MissedChanges {
                 return Ok(Delivery::MissedChanges);
             }

@@ -37,7 +37,8 @@ const SLOW_BATCH: Duration = Duration::from_millis(100);
 /// A trace threshold that every commit reaches.
 const TRACE_ALWAYS: Duration = Duration::ZERO;
 
-fn accepted(warning: Option<String>) -> Ack {
+/// Returns the Ack of a successful call.
+pub(super) fn accepted(warning: Option<String>) -> Ack {
     Ack { accepted: true, reason_code: String::new(), warning: warning.unwrap_or_default() }
 }
 
@@ -105,7 +106,7 @@ impl GrpcContext {
     }
 
     /// Handles one PublishEvent call.
-    pub(super) async fn publish(&self, event: CacheEvent, mode: AckMode) -> Result<Ack, Status> {
+    pub(super) async fn publish(&self, event: CacheEvent, mode: AckMode) -> Result<(), Status> {
         if self.stopping.is_cancelled() {
             return Err(stopping_status());
         }
@@ -120,7 +121,7 @@ impl GrpcContext {
                 submit_traced(&self.node, deltas, TRACE_ALWAYS).await?;
             }
         }
-        Ok(accepted(None))
+        Ok(())
     }
 }
 

@@ -98,6 +98,7 @@ where
         let handler = self.inner.call(request);
         let span = record.span.clone();
         let Admission { method, slot, ingest_stream, .. } = admission;
+        // An `async fn` would store `handler` twice, and enlarge the future of every call.
         let call: ResponseFuture = Box::pin(async move {
             let context = &record.context;
             let response = match ingest_stream {
@@ -107,7 +108,7 @@ where
                     response = guard.ended_by_node() => response,
                 },
                 None => match tokio::time::timeout(context.limits.call_timeout, handler).await {
-                    Ok(response) => context.rewrite_response(method.kind(), response?),
+                    Ok(response) => context.finish_response(method.kind(), response?),
                     Err(_elapsed) => context.timeout_response(method.kind()),
                 },
             };
@@ -130,7 +131,7 @@ where
         if request.headers().contains_key("grpc-timeout") {
             request.extensions_mut().insert(HeadersArrived(Instant::now()));
         }
-        let charge = RequestBytes::new(self.context.call_bytes.clone(), admission.caller);
+        let charge = RequestBytes::new(self.context.byte_budget.clone(), admission.caller);
         let stream = admission.ingest_stream.as_ref().map(|guard| guard.stream.clone());
         request.map(|body| CountedBody::new(body, charge, stream))
     }
@@ -163,12 +164,16 @@ impl GrpcContext {
         Some(Admission { method, caller, slot, ingest_stream })
     }
 
-    /// Replaces the body of a response if its handler has attached an [`EncodedAnswer`]. Turns the error of a lookup
-    /// that exceeds the [byte budget](super::call_bytes) into a TIMEOUT answer.
-    fn rewrite_response(&self, kind: CallKind, mut response: Response<Body>) -> Response<Body> {
-        if let Some(answer) = response.extensions_mut().remove::<EncodedAnswer>() {
-            return response.map(|_| answer.into_body());
+    /// Completes the response of a handler, which may have attached its body as an [`EncodedAnswer`].
+    fn finish_response(&self, kind: CallKind, mut response: Response<Body>) -> Response<Body> {
+        match response.extensions_mut().remove::<EncodedAnswer>() {
+            Some(answer) => response.map(|_| answer.into_body()),
+            None => self.fail_open(kind, response),
         }
+    }
+
+    /// Turns the error of a lookup that exceeds the [byte budget](super::call_bytes) into a TIMEOUT answer.
+    fn fail_open(&self, kind: CallKind, response: Response<Body>) -> Response<Body> {
         if kind == CallKind::Lookup
             && let Some(status) = Status::from_header_map(response.headers())
             && status.code() == Code::ResourceExhausted

@@ -1,13 +1,13 @@
 //! LookupRoute. A lookup runs on the calling task and takes no lock. The index computes the answer; this module
 //! enforces the deadline, records metrics, and adds the headers that say how current the node is.
 
-use crate::grpc::call_bytes::UnreclaimableBytes;
+use crate::grpc::call_bytes::UnevictableBytes;
 use crate::grpc::caller::Caller;
 use crate::grpc::deadline::{self, LookupTimer};
 use crate::grpc::{CLUSTER_HEADER, GrpcContext};
 use crate::metrics::lookups::LookupOutcome;
 use prefixd_index::limits::RESERVED_TENANT;
-use prefixd_index::{Gate, LookupRequest, LookupScratch, Prompt, ReplicaDepth, View};
+use prefixd_index::{AnswerRef, Gate, LookupRequest, LookupScratch, Prompt, ReplicaDepth, View};
 use prefixd_proto::codec::decode_failed;
 use prefixd_proto::inferencecache::{LookupRouteRequest, LookupRouteResponse};
 use prefixd_proto::lookup_decoder::LookupDecoder;
@@ -22,9 +22,10 @@ thread_local! {
     static SCRATCH: RefCell<LookupScratch> = RefCell::default();
 }
 
+pub(super) const STALE_MS_HEADER: &str = "x-prefixd-stale-ms";
 const CLUSTER: HeaderName = HeaderName::from_static(CLUSTER_HEADER);
 pub(super) const APPLIED_INDEX: HeaderName = HeaderName::from_static("x-prefixd-applied-index");
-pub(super) const STALE_MS: HeaderName = HeaderName::from_static("x-prefixd-stale-ms");
+pub(super) const STALE_MS: HeaderName = HeaderName::from_static(STALE_MS_HEADER);
 /// Initial capacity of a response's header map.
 const HEADER_CAPACITY: usize = 8;
 
@@ -49,7 +50,7 @@ impl GrpcContext {
         mut decoder: LookupDecoder,
         caller: Caller,
     ) -> Result<LookupRouteRequest, Status> {
-        let _charge = UnreclaimableBytes::new(self.call_bytes.clone(), caller, decoder.remaining_bytes())?;
+        let _charge = UnevictableBytes::new(self.byte_budget.clone(), caller, decoder.remaining_bytes())?;
         // Can't fail: the semaphore is never closed.
         let _permit = self.long_lookup_permits.acquire().await;
         loop {
@@ -69,22 +70,20 @@ impl GrpcContext {
         let view = self.node.view();
         // Read before the lookup, so that the headers never claim a log entry that the answer lacks.
         let headers = self.lookup_headers(view.status().applied_index);
-        let response = self.answer_and_record(&view, request, options).unwrap_or_else(|gate| {
-            let latency_us = self.measure_and_record(&view, request.model, LookupOutcome::refused_by(gate), options);
-            let max_replicas = options.max_replicas;
-            LookupReply { answer: Err(gate.reason()), adapter: request.adapter, latency_us, max_replicas }.message()
-        });
+        let response = match self.try_lookup(&view, request, options) {
+            Ok(response) => response,
+            Err(refusal) => self.finish_lookup(&view, request, Err(refusal), options),
+        };
         if !options.is_dry_run {
-            let recent_lookups = &self.reporting.index_live.lookups;
+            let recent_lookups = &self.reporting.index_live.recent_lookups;
             recent_lookups.record(request, options.timer.started);
         }
         (response, headers)
     }
 
-    /// Returns the answer of the index, and records it in the metrics and the access counts. Fails with the *gate*, the
-    /// check that has refused the lookup, and then records nothing. The gate within an answer is no refusal by this
-    /// module: it says why the index found no PREFIX_MATCH.
-    fn answer_and_record<B: AsRef<[u8]>>(
+    /// Answers a lookup from the index. Fails with the *gate*, the check that has refused the lookup, if the tenant is
+    /// reserved or the deadline has passed. The caller must then [finish](Self::finish_lookup) the lookup.
+    fn try_lookup<B: AsRef<[u8]>>(
         &self,
         view: &View,
         request: &LookupRequest<'_, B>,
@@ -106,28 +105,43 @@ impl GrpcContext {
                     return Err(Gate::Timeout);
                 }
                 if !options.is_dry_run {
-                    self.access_counts.record(answer.accesses.clone());
-                    let matched = answer.scores().map(|score| score.matched_tokens).max().unwrap_or(0);
-                    self.metrics.lookups.record_tokens(prompt_tokens(request), matched);
+                    self.record_matches(request, answer);
                     self.sample_gaps(view, request, now_us);
                 }
-                let outcome = LookupOutcome { reason: answer.reason, gate: answer.gate, hint_used: !answer.is_empty() };
-                let latency_us = self.measure_and_record(view, request.model, outcome, options);
-                let max_replicas = options.max_replicas;
-                Ok(LookupReply { answer: Ok(answer), adapter: request.adapter, latency_us, max_replicas }.message())
+                Ok(self.finish_lookup(view, request, Ok(answer), options))
             })
         })
     }
 
-    /// Returns the latency of a lookup in microseconds, and records its outcome unless it is a dry run.
-    fn measure_and_record(&self, view: &View, model: &str, outcome: LookupOutcome, options: LookupOptions) -> i64 {
+    /// Records the outcome of a lookup, and returns its response. Both state the same latency.
+    fn finish_lookup<B>(
+        &self,
+        view: &View,
+        request: &LookupRequest<'_, B>,
+        answer: Result<&AnswerRef<'_>, Gate>,
+        options: LookupOptions,
+    ) -> LookupRouteResponse {
+        let outcome = match answer {
+            // The gate of an answer says why the index found no PREFIX_MATCH.
+            Ok(answer) => LookupOutcome { reason: answer.reason, gate: answer.gate, hint_used: !answer.is_empty() },
+            Err(refusal) => LookupOutcome::refused_by(refusal),
+        };
         // Only known models become labels, so that callers can't create metric series.
-        let known_model = view.has_model(model).then_some(model);
+        let known_model = view.has_model(request.model).then_some(request.model);
         let latency = options.timer.started.elapsed();
         if !options.is_dry_run {
             self.metrics.lookups.record(known_model, outcome, latency);
         }
-        i64::try_from(latency.as_micros()).unwrap_or(i64::MAX)
+        let answer = answer.map_err(|refusal| refusal.reason());
+        let latency_us = i64::try_from(latency.as_micros()).unwrap_or(i64::MAX);
+        LookupReply { answer, adapter: request.adapter, latency_us, max_replicas: options.max_replicas }.message()
+    }
+
+    /// Counts the entries and the tokens that a lookup has matched.
+    fn record_matches<B>(&self, request: &LookupRequest<'_, B>, answer: &AnswerRef<'_>) {
+        self.access_counts.record(answer.accesses.clone());
+        let matched = answer.scores().map(|score| score.matched_tokens).max().unwrap_or(0);
+        self.metrics.lookups.record_tokens(prompt_tokens(request), matched);
     }
 
     /// Checks a sample of the lookups for [gaps](crate::gaps).

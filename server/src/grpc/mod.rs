@@ -67,6 +67,7 @@ use streams::ResponseStreams;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
 use tonic::codec::CompressionEncoding;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Server;
@@ -91,6 +92,11 @@ pub const ADDRESSES_HEADER: &str = "x-prefixd-addresses";
 /// Response header with the cluster id in hexadecimal. It is empty if the node belongs to no cluster yet.
 pub const CLUSTER_HEADER: &str = "x-prefixd-cluster";
 
+/// Status of a call that needs the cluster id before the node has one.
+fn no_cluster_status() -> Status {
+    Status::unavailable("this node belongs to no cluster yet")
+}
+
 /// State shared by all calls.
 pub struct GrpcContext {
     node: Node,
@@ -101,7 +107,7 @@ pub struct GrpcContext {
     metrics: Arc<Metrics>,
     tenants: Arc<TenantTokens>,
     access_counts: AccessCounts,
-    call_bytes: Arc<ByteBudget>,
+    byte_budget: Arc<ByteBudget>,
     call_slots: CallSlots,
     shared_answers: SharedAnswers,
     drains: Drains,
@@ -149,7 +155,7 @@ impl GrpcContext {
         let metrics = Arc::clone(&reporting.metrics);
         let settings = &config.settings;
         Arc::new(Self {
-            call_bytes: ByteBudget::new(config.max_call_bytes(), metrics.clone()),
+            byte_budget: ByteBudget::new(config.max_call_bytes(), metrics.clone()),
             call_slots: CallSlots::new(config.limits.max_concurrent_calls),
             shared_answers: SharedAnswers::default(),
             drains: Drains::default(),
@@ -233,18 +239,18 @@ async fn serve_runtime(
     mut incoming: Incoming,
     closing: CancellationToken,
 ) -> Result<(), ServeError> {
-    let mut drains = context.drains.subscribe();
+    let mut generations = context.drains.subscribe();
     let mut servers = JoinSet::new();
     loop {
         let (to_server, from_port) = mpsc::channel(1);
-        let generation = *drains.borrow_and_update();
+        let generation = *generations.borrow_and_update();
         let connections = Incoming::new(from_port);
         servers.spawn(serve_connections(context.clone(), generation, health.clone(), connections, closing.clone()));
         tokio::select! {
             () = pass_connections(&mut incoming, &to_server) => break,
             () = to_server.closed() => break,
             // Dropping `to_server` makes the old server close its connections.
-            Ok(()) = drains.changed() => {}
+            Ok(()) = generations.changed() => {}
         }
         while let Some(ended) = servers.try_join_next() {
             ended??;
@@ -299,7 +305,7 @@ async fn serve_connections(
         .http2_keepalive_timeout(Some(context.limits.grpc_keepalive_timeout()))
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_concurrent_streams(context.limits.max_concurrent_streams)
+        .max_concurrent_streams(context.limits.max_calls_per_connection)
         // By default, 20 calls that time out before the node reads them would close the connection with all its calls.
         .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
         .layer(layer_fn(move |inner| load_shedding::LoadShedding { inner, context: Arc::clone(&context), generation }))

@@ -4,7 +4,7 @@
 
 use crate::config::limits::MAX_TOKEN_IDS;
 use crate::grpc::GrpcContext;
-use prefixd_index::engine::{EngineInfo, EngineStatus};
+use prefixd_index::engine::EngineStatus;
 use prefixd_index::overrides::Action;
 use prefixd_index::{LookupRequest, LookupScratch, ReportedStats, View, fingerprint};
 use prefixd_net::BaseUrl;
@@ -16,9 +16,15 @@ use std::sync::Arc;
 
 /// A separate prefill is worth the transfer of its result if at least this many tokens are uncached.
 const MIN_PREFILL_TOKENS: u32 = 512;
-/// Maximum number of *block formats*, pairs of hash scheme and block size, that are looked up for one request. The
-/// engines of a model normally share one.
+/// Maximum number of block formats that are looked up for one request. The engines of a model normally share one.
 const MAX_BLOCK_FORMATS: usize = 4;
+
+/// How an engine turns a prompt into block hashes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct BlockFormat {
+    scheme: String,
+    block_tokens: u32,
+}
 
 /// A registered engine that can serve the request.
 #[derive(Debug, Default)]
@@ -26,8 +32,13 @@ struct Candidate {
     replica: String,
     /// The engine's address as `host:port`.
     endpoint: String,
-    /// The registration, without its address, version and adapters.
-    info: EngineInfo,
+    /// The kind of engine, such as "vllm".
+    kind: String,
+    /// A [`Role`], as its number in the API.
+    role: i32,
+    data_parallel_rank: u32,
+    bootstrap_port: u32,
+    format: BlockFormat,
     /// Leading tokens of the prompt that the engine has cached. Set by [`fill_cached_tokens`].
     cached_tokens: u32,
     /// Running and waiting requests.
@@ -36,16 +47,16 @@ struct Candidate {
 
 impl Candidate {
     fn can_prefill(&self) -> bool {
-        self.info.role != Role::Decode as i32
+        self.role != Role::Decode as i32
     }
 
     fn can_decode(&self) -> bool {
-        self.info.role != Role::Prefill as i32
+        self.role != Role::Prefill as i32
     }
 
     /// False for a decode engine of SGLang, which never computes a prompt.
     fn can_answer_alone(&self) -> bool {
-        self.can_decode() && (self.can_prefill() || self.info.engine != "sglang")
+        self.can_decode() && (self.can_prefill() || self.kind != "sglang")
     }
 
     fn uncached_tokens(&self, prompt_tokens: u32) -> u32 {
@@ -74,11 +85,11 @@ impl GrpcContext {
         }
         let view = self.node.view();
         let mut candidates = candidates(&view, &request);
-        for Candidate { info, .. } in &mut candidates {
+        for Candidate { format, .. } in &mut candidates {
             // An engine that doesn't know its block size yet registers with 0.
-            if info.block_tokens == 0 {
-                info.block_tokens =
-                    view.block_size(&request.tenant_id, &request.model_id, &info.scheme, &self.rank).tokens;
+            if format.block_tokens == 0 {
+                format.block_tokens =
+                    view.block_size(&request.tenant_id, &request.model_id, &format.scheme, &self.rank).tokens;
             }
         }
         fill_cached_tokens(&mut candidates, &view, &request, self.node.now_us());
@@ -90,14 +101,14 @@ impl GrpcContext {
         LookupPdRouteResponse {
             prefill_replica_id: prefill.replica.clone(),
             decode_replica_id: decode.replica.clone(),
-            transport_hint: transport_hint(&prefill.info.engine, prefill.info.bootstrap_port).into(),
+            transport_hint: transport_hint(&prefill.kind, prefill.bootstrap_port).into(),
             reason_code: if prefill.cached_tokens > 0 { "PREFIX_MATCH" } else { "LOAD" }.into(),
             prefill_address: prefill.endpoint.clone(),
-            prefill_data_parallel_rank: prefill.info.rank,
-            prefill_bootstrap_port: prefill.info.bootstrap_port,
+            prefill_data_parallel_rank: prefill.data_parallel_rank,
+            prefill_bootstrap_port: prefill.bootstrap_port,
             prefill_matched_tokens: prefill.cached_tokens,
             decode_address: decode.endpoint.clone(),
-            decode_data_parallel_rank: decode.info.rank,
+            decode_data_parallel_rank: decode.data_parallel_rank,
             ..Default::default()
         }
     }
@@ -138,18 +149,17 @@ fn candidates(view: &View, request: &LookupPdRouteRequest) -> Vec<Candidate> {
         if drained.contains(&id.replica) || drained.contains(&url.to_string()) {
             return;
         }
-        // Not a clone, because the list of adapters can be long.
-        let info = EngineInfo {
-            address: String::new(),
-            engine: info.engine.clone(),
-            version: String::new(),
-            scheme: info.scheme.clone(),
-            adapters: Vec::new(),
-            ..*info
-        };
-        let requests = requests_by_replica.get(id.replica.as_str()).copied().unwrap_or(mean_requests);
-        let endpoint = format!("{}:{}", url.host(), url.port());
-        candidates.push(Candidate { replica: id.replica.clone(), endpoint, info, cached_tokens: 0, requests });
+        candidates.push(Candidate {
+            replica: id.replica.clone(),
+            endpoint: format!("{}:{}", url.host(), url.port()),
+            kind: info.engine.clone(),
+            role: info.role,
+            data_parallel_rank: info.rank,
+            bootstrap_port: info.bootstrap_port,
+            format: BlockFormat { scheme: info.scheme.clone(), block_tokens: info.block_tokens },
+            cached_tokens: 0,
+            requests: requests_by_replica.get(id.replica.as_str()).copied().unwrap_or(mean_requests),
+        });
     });
     candidates
 }
@@ -179,29 +189,25 @@ fn drained_engines(view: &View, tenant: &str) -> BTreeSet<String> {
 /// Looks up how much of the prompt each candidate has cached. A request without token ids has only the hash of its
 /// whole prefix, which is cached entirely or not at all.
 fn fill_cached_tokens(candidates: &mut [Candidate], view: &View, request: &LookupPdRouteRequest, now_us: u64) {
-    let formats: BTreeSet<_> =
-        candidates.iter().map(|engine| (engine.info.scheme.clone(), engine.info.block_tokens)).collect();
+    let formats: BTreeSet<_> = candidates.iter().map(|candidate| candidate.format.clone()).collect();
     let root = (!request.cache_salt.is_empty()).then(|| fingerprint::salt_root(&request.cache_salt));
     let has_token_ids = !request.token_ids.is_empty();
     let mut scratch = LookupScratch::default();
-    for (scheme, block_tokens) in formats.into_iter().take(MAX_BLOCK_FORMATS) {
+    for format in formats.into_iter().take(MAX_BLOCK_FORMATS) {
+        let block_tokens = format.block_tokens;
         let chain = fingerprint::chain_from(root, &request.token_ids, block_tokens as usize);
         let block_hashes: Vec<_> = chain.map(fingerprint::to_bytes).collect();
         let lookup = LookupRequest {
             tenant: &request.tenant_id,
             model: &request.model_id,
-            scheme: &scheme,
+            scheme: &format.scheme,
             adapter: &request.adapter_id,
             prefix_hash: if has_token_ids { &[] } else { &request.prefix_hash[..] },
             block_hashes: &block_hashes,
             ..LookupRequest::default()
         };
         view.matches(&lookup, now_us, &mut scratch, |holders| {
-            for candidate in candidates.iter_mut() {
-                let has_format = candidate.info.scheme == scheme && candidate.info.block_tokens == block_tokens;
-                if !has_format {
-                    continue;
-                }
+            for candidate in candidates.iter_mut().filter(|candidate| candidate.format == format) {
                 let Some(held) = holders.get(&candidate.replica) else { continue };
                 candidate.cached_tokens =
                     if has_token_ids { held.blocks.saturating_mul(block_tokens) } else { prompt_tokens(request) };
@@ -244,13 +250,12 @@ mod tests {
     fn chosen(rows: &[(Role, u32, u8)]) -> Option<String> {
         let mut candidates = Vec::new();
         for (position, (role, cached_tokens, requests)) in rows.iter().copied().enumerate() {
-            let info = EngineInfo { role: role as i32, ..EngineInfo::default() };
             candidates.push(Candidate {
                 replica: position.to_string(),
-                endpoint: String::new(),
-                info,
+                role: role as i32,
                 cached_tokens,
                 requests: requests.into(),
+                ..Candidate::default()
             });
         }
         let Choice { prefill, decode } = choose(&candidates, 2_000)?;
@@ -274,12 +279,13 @@ mod tests {
     #[test]
     fn a_decode_engine_of_sglang_never_answers_alone() {
         let candidates = [Decode, Prefill].map(|role| Candidate {
-            info: EngineInfo { engine: "sglang".into(), role: role as i32, ..EngineInfo::default() },
+            kind: "sglang".into(),
+            role: role as i32,
             ..Candidate::default()
         });
         let Choice { prefill, decode } = choose(&candidates, 10).unwrap();
-        assert_eq!(prefill.info.role, Prefill as i32);
-        assert_eq!(decode.info.role, Decode as i32);
+        assert_eq!(prefill.role, Prefill as i32);
+        assert_eq!(decode.role, Decode as i32);
         assert!(choose(&candidates[..1], 10).is_none());
     }
 }

@@ -13,7 +13,8 @@ use crate::grpc::answers::EncodedAnswer;
 use crate::grpc::caller::Caller;
 use crate::grpc::deadline::LookupTimer;
 use crate::grpc::early_acks::AckMode;
-use crate::grpc::lookup::LookupOptions;
+use crate::grpc::ingest::accepted;
+use crate::grpc::lookup::{LookupOptions, STALE_MS_HEADER};
 use crate::grpc::streams::Responses;
 use crate::metrics::results::CallResult;
 use crate::traces::spans;
@@ -84,7 +85,7 @@ fn token_of<T>(request: &Request<T>) -> CallerToken {
 
 /// Adds the header by which clients prefer fresh nodes. `stale_ms` must be read before the index.
 fn with_staleness<T>(mut response: Response<T>, stale_ms: u64) -> Response<T> {
-    response.metadata_mut().insert("x-prefixd-stale-ms", stale_ms.into());
+    response.metadata_mut().insert(STALE_MS_HEADER, stale_ms.into());
     response
 }
 
@@ -186,9 +187,8 @@ impl InferenceCache for InferenceCacheService {
         let mode = AckMode::of(&request)?;
         let mut warnings = WarningCollector::new(remote_addr(request.extensions()));
         warnings.check_event(&self.0.node, request.get_ref());
-        let mut ack = self.0.publish(request.into_inner(), mode).await?;
-        ack.warning = warnings.finish(&self.0.node).unwrap_or_default();
-        Ok(Response::new(ack))
+        self.0.publish(request.into_inner(), mode).await?;
+        Ok(Response::new(accepted(warnings.finish(&self.0.node))))
     }
 
     type StreamCacheEventsStream = Responses<wire::CacheEvent>;

@@ -5,7 +5,7 @@ use crate::advice::summary::StatusSummary;
 use crate::http::loaded::LoadedNode;
 use crate::metrics::Metrics;
 use crate::overview::activity::{ClusterActivity, NodeActivity};
-use crate::overview::events::{EVENT_INTERVAL, Events, Observation};
+use crate::overview::events::{EVENT_INTERVAL, EventRecorder, Observation};
 use crate::overview::{EngineRow, MAX_ENGINES, NodeRow, Overview, SummaryText, Window};
 use bytes::Bytes;
 use prefixd_index::ReplicaStatus;
@@ -14,7 +14,6 @@ use prefixd_proto::admin::{ListMembersResponse, MemberStatus};
 use prefixd_raft::UNKNOWN_STALE_MS;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
-use tokio::sync::Mutex;
 
 /// Time for which an overview is cached, so that many callers cost no more than one.
 const MAX_AGE: Duration = Duration::from_secs(1);
@@ -54,10 +53,10 @@ pub struct Overviews {
     /// Set when the node has loaded its state.
     loaded: Arc<OnceLock<LoadedNode>>,
     metrics: Arc<Metrics>,
-    events: parking_lot::Mutex<Events>,
+    events: parking_lot::Mutex<EventRecorder>,
     // One cache for each `Window`. The locks are asynchronous, because they are held during a build.
-    recent_cache: Mutex<Option<Cached>>,
-    hour_cache: Mutex<Option<Cached>>,
+    recent_cache: tokio::sync::Mutex<Option<Cached>>,
+    hour_cache: tokio::sync::Mutex<Option<Cached>>,
 }
 
 impl Overviews {
@@ -67,8 +66,8 @@ impl Overviews {
             loaded,
             metrics,
             events: parking_lot::Mutex::default(),
-            recent_cache: Mutex::default(),
-            hour_cache: Mutex::default(),
+            recent_cache: tokio::sync::Mutex::default(),
+            hour_cache: tokio::sync::Mutex::default(),
         })
     }
 
@@ -84,7 +83,7 @@ impl Overviews {
 
     fn observe(&self) {
         if let Some(loaded) = self.loaded.get() {
-            let observation = Observation::new(&loaded.node, &self.metrics.links.connected());
+            let observation = Observation::read(&loaded.node, &self.metrics.links.connected());
             self.events.lock().observe(observation);
         }
     }
@@ -214,16 +213,17 @@ fn engine_row(replica: ReplicaStatus, now_us: u64) -> EngineRow {
         Some(EngineStatus::Silent | EngineStatus::Leaving) => None,
         Some(EngineStatus::Active) | None => stats.map(|timed| timed.stats),
     };
-    // An unregistered replica has an empty `info`, so its hash scheme is taken from the index.
     let (info, conflict) =
         engine.map(|summary| (summary.engine.registration.info, summary.conflict)).unwrap_or_default();
+    // An unregistered replica has an empty `info`, so its hash scheme is taken from the index.
+    let hash_scheme = if info.scheme.is_empty() { scheme.as_ref().to_owned() } else { info.scheme };
     EngineRow {
         tenant: id.tenant,
         model: id.model,
         replica: id.replica,
         state: status_name.to_owned(),
         address: info.address,
-        hash_scheme: if info.scheme.is_empty() { scheme.as_ref().to_owned() } else { info.scheme },
+        hash_scheme,
         running: current_stats.and_then(|stats| stats.load.running_requests),
         waiting: current_stats.and_then(|stats| stats.load.waiting_requests),
         kv_usage: current_stats.and_then(|stats| stats.load.kv_usage),
@@ -256,7 +256,8 @@ mod tests {
             let replicas = (0..5_000).map(|n| replica(format!("{n:0name_bytes$}"))).collect();
             let rows = engine_rows(replicas, 0);
             assert_eq!(rows.len(), expected_rows);
-            assert!(serde_json::to_vec(&rows).unwrap().len() < 8 << 20);
+            let json_bytes = serde_json::to_vec(&rows).unwrap().len();
+            assert!(json_bytes < 8 << 20, "the rows take {json_bytes} bytes, and must stay below 8 MiB");
         }
     }
 }

@@ -48,8 +48,6 @@ struct Controller {
 struct Scans {
     next_at: Instant,
     entries_by_tenant: BTreeMap<String, u64>,
-    /// The status that this leader last wrote to the CacheIndex.
-    written_status: Option<Value>,
 }
 
 /// Runs the controller whenever this node leads. Never returns.
@@ -84,7 +82,7 @@ impl Controller {
     }
 
     /// Keeps the replicated policies equal to the resources. Sends the outcomes after each successful proposal.
-    async fn apply_resources(&self, applied: watch::Sender<Outcomes>) {
+    async fn apply_resources(&self, outcomes_tx: watch::Sender<Outcomes>) {
         let mut policy_lists = self.watch_all(resources::policy_kind());
         let mut tenant_lists = self.watch_all(resources::tenant_kind());
         let mut policies = None;
@@ -111,17 +109,20 @@ impl Controller {
             self.failures.record("apply the CachePolicy and CacheTenant resources", &proposed);
             must_retry = proposed.is_err();
             if proposed.is_ok() {
-                applied.send_replace(outcomes);
+                outcomes_tx.send_replace(outcomes);
             }
         }
     }
 
     /// Writes the statuses that have changed, after each scan of the index and whenever new outcomes arrive.
     async fn write_statuses(&self, mut outcomes: watch::Receiver<Outcomes>) {
-        let mut scans = Scans { next_at: Instant::now(), entries_by_tenant: BTreeMap::new(), written_status: None };
+        let mut scans = Scans { next_at: Instant::now(), entries_by_tenant: BTreeMap::new() };
+        let mut last_written = None;
         loop {
-            if Instant::now() >= scans.next_at {
-                self.refresh_cache_index(&mut scans).await;
+            if Instant::now() >= scans.next_at
+                && let Some(document) = self.scan_index(&mut scans).await
+            {
+                self.write_cache_index_if_changed(cache_index_status(&document), &mut last_written).await;
             }
             let current = outcomes.borrow_and_update().clone();
             self.write_outcomes(&current, &scans.entries_by_tenant).await;
@@ -131,25 +132,27 @@ impl Controller {
         }
     }
 
-    /// Scans the index, schedules the next scan, and writes the status of the CacheIndex if it has changed.
-    async fn refresh_cache_index(&self, scans: &mut Scans) {
+    /// Scans the index, and updates `scans`. Returns `None` if the scan fails.
+    async fn scan_index(&self, scans: &mut Scans) -> Option<Document> {
         let view = self.node.view();
         let started = Instant::now();
         let scanned = tokio::task::spawn_blocking(move || snapshot::document(&view.summary())).await;
         scans.next_at = Instant::now() + SCAN_INTERVAL.max(started.elapsed() * SCAN_INTERVAL_FACTOR);
         self.failures.record("scan the index", &scanned);
-        let Ok(document) = scanned else { return };
-
+        let document = scanned.ok()?;
         scans.entries_by_tenant =
             document.tenants.iter().map(|tenant| (tenant.tenant_id.clone(), tenant.index_entries)).collect();
-        let status = cache_index_status(&document);
-        if scans.written_status.as_ref() == Some(&status) {
+        Some(document)
+    }
+
+    async fn write_cache_index_if_changed(&self, status: Value, last_written: &mut Option<Value>) {
+        if last_written.as_ref() == Some(&status) {
             return;
         }
         let written = with_timeout(self.write_cache_index(status.clone())).await;
         self.failures.record("write the CacheIndex", &written);
         if written.is_ok() {
-            scans.written_status = Some(status);
+            *last_written = Some(status);
         }
     }
 

@@ -3,7 +3,7 @@
 
 use crate::metrics::family::{counters, gauge, gauges};
 use crate::metrics::{MAX_LABEL_VALUES, OTHER};
-use prefixd_raft::NodeFigures;
+use prefixd_raft::WriteMetrics;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 pub(super) fn encode(
     encoder: &mut DescriptorEncoder<'_>,
     prefixes_by_model: &[(Arc<str>, u64)],
-    figures: &NodeFigures,
+    writes: &WriteMetrics,
     is_known_tenant: &dyn Fn(&str) -> bool,
 ) -> fmt::Result {
     gauge(encoder, "inferencecache_server_up", "1 while the server is running", 1.0)?;
@@ -21,7 +21,7 @@ pub(super) fn encode(
     // The API fixes this name, although the value counts prefixes.
     gauges(encoder, "inferencecache_index_entries", "Distinct prefixes by model", prefixes)?;
 
-    let evictions = &figures.evictions;
+    let evictions = &writes.evictions;
     let tenants = by_tenant(&evictions.over_quota, is_known_tenant);
     let samples = tenants.iter().map(|&(tenant, count)| ([("tenant_id", tenant), ("reason", "over_entries")], count));
     let help = "Prefixes evicted because their tenant was over its quota";

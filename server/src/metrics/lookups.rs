@@ -53,8 +53,7 @@ pub struct LookupCounters {
 /// Counters of one model. [`Reason::ALL`] and [`Gate::ALL`] are in the order of their discriminants.
 #[derive(Debug, Default)]
 struct ModelCounters {
-    /// Indexed by reason, then by whether scores were returned.
-    calls: [[AtomicU64; 2]; Reason::ALL.len()],
+    calls_by_reason: [Calls; Reason::ALL.len()],
     /// Indexed by gate.
     refusals: [AtomicU64; Gate::ALL.len()],
     /// Indexed by bucket; the last one has no upper bound.
@@ -62,9 +61,17 @@ struct ModelCounters {
     latency_sum_ns: AtomicU64,
 }
 
+#[derive(Debug, Default)]
+struct Calls {
+    without_scores: AtomicU64,
+    with_scores: AtomicU64,
+}
+
 impl ModelCounters {
     fn record(&self, outcome: LookupOutcome, latency: Duration) {
-        self.calls[outcome.reason as usize][usize::from(outcome.hint_used)].fetch_add(1, Relaxed);
+        let calls = &self.calls_by_reason[outcome.reason as usize];
+        let counter = if outcome.hint_used { &calls.with_scores } else { &calls.without_scores };
+        counter.fetch_add(1, Relaxed);
         if let Some(gate) = outcome.gate {
             self.refusals[gate as usize].fetch_add(1, Relaxed);
         }
@@ -90,6 +97,7 @@ impl LookupCounters {
 
     /// Records one call. `known_model` is `None` if the index doesn't hold the model.
     pub fn record(&self, known_model: Option<&str>, outcome: LookupOutcome, latency: Duration) {
+        // A model named `other` would duplicate the series of `self.other`.
         let Some(model) = known_model.filter(|model| *model != OTHER && model.len() <= MAX_LABEL_BYTES) else {
             self.other.record(outcome, latency);
             return;
@@ -118,7 +126,7 @@ impl LookupCounters {
             ..TrafficTotals::default()
         };
         for model in pinned.values().map(|model| &**model).chain([&self.other]) {
-            for (reason, [without_scores, with_scores]) in Reason::ALL.into_iter().zip(&model.calls) {
+            for (reason, Calls { without_scores, with_scores }) in Reason::ALL.into_iter().zip(&model.calls_by_reason) {
                 let calls = without_scores.load(Relaxed) + with_scores.load(Relaxed);
                 totals.lookups += calls;
                 *totals.reason_codes.entry(reason.as_str()).or_default() += calls;
@@ -135,10 +143,10 @@ impl LookupCounters {
 
     /// Makes room for new models once [`MAX_LABEL_VALUES`] is reached, by removing the models that have lost
     /// their [label](super::model_labels).
-    pub(super) fn retain_listed(&self, is_listed: impl Fn(&str) -> bool) {
+    pub(super) fn retain_labeled(&self, has_label: impl Fn(&str) -> bool) {
         let models = self.models.pin();
         if models.len() >= MAX_LABEL_VALUES {
-            models.retain(|model, _| is_listed(model));
+            models.retain(|model, _| has_label(model));
         }
     }
 
@@ -174,7 +182,7 @@ fn encode_calls(encoder: &mut DescriptorEncoder<'_>, models: &[(&str, &ModelCoun
     let mut hints = Vec::new();
     for &(model, counters) in models {
         let model = ("model", model);
-        for (reason, [without_scores, with_scores]) in Reason::ALL.into_iter().zip(&counters.calls) {
+        for (reason, Calls { without_scores, with_scores }) in Reason::ALL.into_iter().zip(&counters.calls_by_reason) {
             let reason_code = ("reason_code", reason.as_str());
             calls.extend(nonzero([model, reason_code, ("hint_used", "false")], without_scores));
             calls.extend(nonzero([model, reason_code, ("hint_used", "true")], with_scores));

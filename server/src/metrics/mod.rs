@@ -34,7 +34,7 @@ use policies::PolicyCounters;
 use prefixd_index::IndexStatus;
 use prefixd_net::links::Links;
 use prefixd_proto::finding::Finding;
-use prefixd_raft::{Node, NodeFigures, NodeStatus};
+use prefixd_raft::{Node, NodeStatus, WriteMetrics};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::registry::Registry;
@@ -80,15 +80,15 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Decides which models keep a `model` label, given those in the index. Returns them.
+    /// Returns the models that keep a `model` label, given those in the index. The others may lose their counters.
     fn update_model_labels(&self, models: &[ModelPrefixes]) -> Vec<ModelPrefixes> {
-        let listed = {
+        let labeled = {
             let mut labels = self.model_labels.lock();
             labels.update(models);
             labels.listed()
         };
-        self.lookups.retain_listed(|model| listed.iter().any(|(name, _)| name.as_ref() == model));
-        listed
+        self.lookups.retain_labeled(|model| labeled.iter().any(|(name, _)| name.as_ref() == model));
+        labeled
     }
 }
 
@@ -97,11 +97,11 @@ struct Scrape {
     /// The state of the node and its view of the cluster.
     status: NodeStatus,
     /// Latencies and counts of writes and evictions.
-    figures: NodeFigures,
+    writes: WriteMetrics,
     findings: Vec<Finding>,
     index: IndexStatus,
     /// Registered engines that send stats in heartbeats. The totals of `index` count only logged stats.
-    heartbeat_stats: u64,
+    engines_with_stats: u64,
     models: Vec<ModelPrefixes>,
     is_known_tenant: Box<dyn Fn(&str) -> bool>,
     credentials: Arc<Credentials>,
@@ -109,6 +109,28 @@ struct Scrape {
     unplaced_shares: UnplacedShares,
     /// `None` if the resources can't be read. The scrape succeeds without them.
     process: Option<process::ProcessResources>,
+}
+
+impl Scrape {
+    fn read(node: &Node, credentials: &Arc<Credentials>) -> Self {
+        let view = node.view();
+        let index = view.status();
+        let with_stats = view.heartbeats().into_iter().filter(|(_, heartbeat)| heartbeat.stats.is_some());
+        let engines_with_stats = with_stats.count() as u64;
+        Self {
+            status: node.status(),
+            writes: node.write_metrics(),
+            findings: advice::findings::all(&node.admin_status(), &node.polled_members()),
+            index,
+            engines_with_stats,
+            models: view.models(),
+            engine_loads: engine_loads::read_loads(&view),
+            unplaced_shares: engine_loads::read_unplaced(&view, node.now_us()),
+            process: process::read().ok(),
+            is_known_tenant: Box::new(move |tenant| view.has_tenant(tenant)),
+            credentials: Arc::clone(credentials),
+        }
+    }
 }
 
 /// Collector that encodes all metrics.
@@ -127,8 +149,8 @@ impl fmt::Debug for NodeCollector {
 impl Collector for NodeCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let scrape = (self.scrape)();
-        let listed = self.metrics.update_model_labels(&scrape.models);
-        inference_cache::encode(&mut encoder, &listed, &scrape.figures, &*scrape.is_known_tenant)?;
+        let labeled = self.metrics.update_model_labels(&scrape.models);
+        inference_cache::encode(&mut encoder, &labeled, &scrape.writes, &*scrape.is_known_tenant)?;
         self.metrics.auth.encode(&mut encoder)?;
         credentials::encode_with_reloads(&mut encoder, &scrape.credentials, &self.metrics.settings.lock())?;
         self.metrics.lookups.encode(&mut encoder)?;
@@ -143,7 +165,7 @@ impl Collector for NodeCollector {
         encode_exported_spans(&mut encoder)?;
         findings::encode(&mut encoder, &scrape.findings)?;
         process::encode(&mut encoder, scrape.process)?;
-        node::encode(&mut encoder, &scrape.status, &scrape.figures, &scrape.index, scrape.heartbeat_stats)
+        node::encode(&mut encoder, &scrape.status, &scrape.writes, &scrape.index, scrape.engines_with_stats)
     }
 }
 
@@ -160,25 +182,7 @@ fn encode_exported_spans(encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
 
 /// Registry that the /metrics page is encoded from.
 pub fn registry(metrics: Arc<Metrics>, node: Node, credentials: Arc<Credentials>) -> Registry {
-    let scrape = move || {
-        let view = node.view();
-        let index = view.status();
-        let with_stats = view.heartbeats().into_iter().filter(|(_, heartbeat)| heartbeat.stats.is_some());
-        let heartbeat_stats = with_stats.count() as u64;
-        Scrape {
-            status: node.status(),
-            figures: node.figures(),
-            findings: advice::findings::all(&node.admin_status(), &node.polled_members()),
-            index,
-            heartbeat_stats,
-            models: view.models(),
-            engine_loads: engine_loads::read_loads(&view),
-            unplaced_shares: engine_loads::read_unplaced(&view, node.now_us()),
-            process: process::read().ok(),
-            is_known_tenant: Box::new(move |tenant| view.has_tenant(tenant)),
-            credentials: credentials.clone(),
-        }
-    };
+    let scrape = move || Scrape::read(&node, &credentials);
     registry_of(NodeCollector { metrics, scrape: Box::new(scrape) })
 }
 

@@ -3,7 +3,7 @@
 
 use crate::metrics::family::{Buckets, counter, gauge, gauges, histograms};
 use prefixd_index::IndexStatus;
-use prefixd_raft::{DiskCondition, Histogram, NodeFigures, NodeStatus, Role};
+use prefixd_raft::{DiskCondition, Histogram, NodeStatus, Role, WriteMetrics};
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
 
@@ -12,22 +12,22 @@ const ROLES: [Role; 5] = [Role::Unassigned, Role::Learner, Role::Follower, Role:
 pub(super) fn encode(
     encoder: &mut DescriptorEncoder<'_>,
     status: &NodeStatus,
-    figures: &NodeFigures,
+    writes: &WriteMetrics,
     index: &IndexStatus,
-    heartbeat_stats: u64,
+    engines_with_stats: u64,
 ) -> fmt::Result {
     let build = [("version", env!("CARGO_PKG_VERSION"))];
     gauges(encoder, "prefixd_build_info", "Always 1; the label is the version", [(build, 1.0)])?;
     let ready = f64::from(status.ready);
     gauge(encoder, "prefixd_ready", "1 when this node is ready", ready)?;
     encode_raft(encoder, status)?;
-    encode_writes(encoder, status, figures)?;
+    encode_writes(encoder, status, writes)?;
     encode_log(encoder, status)?;
     encode_apply_results(encoder, status)?;
-    encode_storage(encoder, status, figures)?;
+    encode_storage(encoder, status, writes)?;
     encode_disk(encoder, status)?;
     encode_clock(encoder, status)?;
-    encode_index(encoder, status, index, heartbeat_stats)
+    encode_index(encoder, status, index, engines_with_stats)
 }
 
 fn encode_raft(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Result {
@@ -55,15 +55,15 @@ fn encode_raft(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt:
 }
 
 /// Encodes the metrics of the write path, and of the conditions that delay or restrict it.
-fn encode_writes(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, figures: &NodeFigures) -> fmt::Result {
+fn encode_writes(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, writes: &WriteMetrics) -> fmt::Result {
     gauge(encoder, "prefixd_raft_queue_bytes", "Bytes of updates queued on this node", status.queue_bytes as f64)?;
     let help = "Pauses of this process longer than an election timeout";
     counter(encoder, "prefixd_process_stalls", help, status.process_stalls)?;
     gauge(encoder, "prefixd_feature_level", "Feature level of the cluster", f64::from(status.feature_level))?;
-    counter(encoder, "prefixd_ingest_early_acks", "Writes acknowledged before their commit", figures.early_acks)?;
+    counter(encoder, "prefixd_ingest_early_acks", "Writes acknowledged before their commit", writes.early_acks)?;
     let help = "Blocks whose removal or queued report was acknowledged, but not committed in time";
-    counter(encoder, "prefixd_ingest_lost_removals", help, figures.lost_blocks)?;
-    let proposal = [([], buckets(&figures.proposal))];
+    counter(encoder, "prefixd_ingest_lost_removals", help, writes.lost_blocks)?;
+    let proposal = [([], buckets(&writes.proposal))];
     let help = "Time from proposing a log entry until it is applied";
     histograms(encoder, "prefixd_raft_proposal_seconds", help, proposal)
 }
@@ -89,8 +89,8 @@ fn encode_apply_results(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus
     counter(encoder, "prefixd_engine_stale_reports", help, status.stale_reports)
 }
 
-fn encode_storage(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, figures: &NodeFigures) -> fmt::Result {
-    let fsync = [([], buckets(&figures.fsync))];
+fn encode_storage(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, writes: &WriteMetrics) -> fmt::Result {
+    let fsync = [([], buckets(&writes.fsync))];
     histograms(encoder, "prefixd_storage_fsync_seconds", "Duration of fdatasync on the log", fsync)?;
     let pending = status.log_write_pending_us as f64 / 1e6;
     gauge(encoder, "prefixd_storage_log_write_pending_seconds", "Duration of the current log write so far", pending)?;
@@ -135,7 +135,7 @@ fn encode_index(
     encoder: &mut DescriptorEncoder<'_>,
     status: &NodeStatus,
     index: &IndexStatus,
-    heartbeat_stats: u64,
+    engines_with_stats: u64,
 ) -> fmt::Result {
     let totals = &index.totals;
     let per_entry = if totals.entries == 0 { 0.0 } else { index.bytes as f64 / totals.entries as f64 };
@@ -146,7 +146,9 @@ fn encode_index(
     gauge(encoder, "prefixd_index_bytes_per_entry", "Memory of an entry", per_entry)?;
     let dead = totals.dead_entries as f64;
     gauge(encoder, "prefixd_index_dead_entries", "Entries of cleared replicas that are not removed yet", dead)?;
-    gauge(encoder, "prefixd_index_stats_rows", "Replicas with stats", (totals.stats_rows + heartbeat_stats) as f64)?;
+    // The totals count only the stats in the log. Registered engines send theirs in heartbeats.
+    let with_stats = totals.stats_rows + engines_with_stats;
+    gauge(encoder, "prefixd_index_stats_rows", "Replicas with stats", with_stats as f64)?;
     let help = "Ingest sessions kept to detect repeated batches";
     gauge(encoder, "prefixd_index_sessions", help, totals.sessions as f64)?;
     counter(encoder, "prefixd_sweeps", "Expiry sweeps applied", status.sweeps)
@@ -154,14 +156,14 @@ fn encode_index(
 
 /// Converts cumulative counts to counts per bucket.
 fn buckets(histogram: &Histogram) -> Buckets {
-    let mut below = 0;
+    let mut in_lower_buckets = 0;
     let bounds = histogram.bounds_seconds.iter().copied().chain([f64::INFINITY]);
     let counts = histogram.counts.iter().copied().chain([histogram.count]);
     let mut buckets = Vec::new();
     for (bound, cumulative) in bounds.zip(counts) {
-        let count = cumulative.saturating_sub(below);
+        let count = cumulative.saturating_sub(in_lower_buckets);
         buckets.push((bound, count));
-        below += count;
+        in_lower_buckets += count;
     }
     Buckets { buckets, sum_seconds: histogram.sum_seconds }
 }

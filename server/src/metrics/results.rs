@@ -23,7 +23,8 @@ const KINDS: [Kind; 4] = [Kind::Other, Kind::Lookup, Kind::Report, Kind::Heartbe
 const WINDOW_SECONDS: usize = 60;
 /// Errors are persistent only if they occur in at least this many seconds. An election or a restart is shorter.
 const MIN_ERROR_SECONDS: usize = 5;
-/// Errors have ended once none has occurred for this multiple of the longest interval between two errors.
+/// Errors have ended once none has occurred for this multiple of the longest interval between two errors. For
+/// example, errors that occur every 10 seconds have ended after 30 seconds without one.
 const ENDING_PAUSE_FACTOR: usize = 3;
 
 /// Returns the `kind` label. A new kind must also be added to [`KINDS`].
@@ -136,15 +137,28 @@ impl ResultCounters {
             let mut calls = Vec::new();
             for (kind, window) in &mut windows {
                 window.advance(self.read(*kind));
-                let mut outcomes = window.outcomes(*kind);
-                if let Some(result) = window.persistent_error() {
-                    outcomes.code = result.as_str().to_owned();
-                    outcomes.caller.clone_from(&self.last_callers[*kind as usize][result as usize].lock());
-                }
-                calls.push(outcomes);
+                calls.push(self.outcomes(*kind, window));
             }
             node.set_call_outcomes(calls);
         }
+    }
+
+    /// Sums up a window. If an error persists, names it and the last caller that received it.
+    fn outcomes(&self, kind: Kind, window: &Window) -> CallOutcomes {
+        let succeeded = window.sum(CallResult::Ok);
+        let mut outcomes = CallOutcomes { kind: kind.into(), succeeded, ..CallOutcomes::default() };
+        for error in CallResult::errors() {
+            if error.is_failure() {
+                outcomes.failed += window.sum(error);
+            } else {
+                outcomes.refused += window.sum(error);
+            }
+        }
+        if let Some(error) = window.persistent_error() {
+            outcomes.code = error.as_str().to_owned();
+            outcomes.caller.clone_from(&self.last_callers[kind as usize][error as usize].lock());
+        }
+        outcomes
     }
 
     pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
@@ -176,21 +190,6 @@ impl Window {
 
     fn sum(&self, result: CallResult) -> u64 {
         self.seconds.iter().map(|counts| counts[result as usize]).sum()
-    }
-
-    fn outcomes(&self, kind: Kind) -> CallOutcomes {
-        let mut outcomes = CallOutcomes { kind: kind.into(), ..CallOutcomes::default() };
-        for &result in CallResult::VARIANTS {
-            let count = self.sum(result);
-            if result == CallResult::Ok {
-                outcomes.succeeded += count;
-            } else if result.is_failure() {
-                outcomes.failed += count;
-            } else {
-                outcomes.refused += count;
-            }
-        }
-        outcomes
     }
 
     /// Returns the most frequent error, if most calls end in errors and the errors persist.
@@ -236,7 +235,9 @@ mod tests {
             totals[CallResult::Unavailable as usize] += errors;
             window.advance(totals);
         }
-        window.persistent_error() == Some(CallResult::Unavailable)
+        let Some(error) = window.persistent_error() else { return false };
+        assert_eq!(error, CallResult::Unavailable);
+        true
     }
 
     #[test]

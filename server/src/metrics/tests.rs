@@ -18,7 +18,7 @@ const MATCH: LookupOutcome = LookupOutcome { reason: Reason::PrefixMatch, gate: 
 fn render(metrics: &Arc<Metrics>) -> String {
     let histogram = Histogram { bounds_seconds: vec![0.001, 0.01], counts: vec![3, 5], count: 6, sum_seconds: 0.5 };
     let scrape = move || Scrape {
-        heartbeat_stats: 0,
+        engines_with_stats: 0,
         status: NodeStatus {
             members: vec![MemberStatus { name: "n0".into(), voter: true, lag: Some(4), ..Default::default() }],
             snapshot_age_seconds: Some(9),
@@ -26,7 +26,7 @@ fn render(metrics: &Arc<Metrics>) -> String {
             quorum_margin: Some(-1),
             ..Default::default()
         },
-        figures: NodeFigures {
+        writes: WriteMetrics {
             fsync: histogram.clone(),
             evictions: EvictionCounts {
                 lfu_cap: 2,
@@ -191,9 +191,9 @@ fn limits_the_series_of_100_000_invented_models_and_tenants() {
     let evicted = EvictionCounts { over_quota, ..Default::default() };
     let models = view.models();
     let scrape = move || Scrape {
-        heartbeat_stats: 0,
+        engines_with_stats: 0,
         status: NodeStatus::default(),
-        figures: NodeFigures { evictions: evicted.clone(), ..Default::default() },
+        writes: WriteMetrics { evictions: evicted.clone(), ..Default::default() },
         findings: Vec::new(),
         index: view.status(),
         models: models.clone(),

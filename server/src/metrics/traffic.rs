@@ -112,7 +112,7 @@ impl Sample {
             latency.push(rate(before, after));
         }
         LastMinute {
-            // Each lookup is in exactly one bucket.
+            // This rate covers only LookupRoute calls, each of which is in exactly one bucket.
             lookups_per_s: latency.iter().sum(),
             reports_per_s: rate(self.totals.reports, end.totals.reports),
             latency,
@@ -156,7 +156,8 @@ impl TrafficHistory {
 
 /// Returns the rates over the last complete interval and the current one.
 fn last_minute(samples: &VecDeque<Sample>, now: &Sample) -> LastMinute {
-    let start = samples.get(samples.len().saturating_sub(2)).unwrap_or(now);
+    let second_newest = samples.len().saturating_sub(2);
+    let start = samples.get(second_newest).unwrap_or(now);
     start.rates_until(now)
 }
 
@@ -198,8 +199,12 @@ fn increases(before: &BTreeMap<&'static str, u64>, after: &BTreeMap<&'static str
             rows.push(ReasonCount { reason: (*reason).to_owned(), count });
         }
     }
-    rows.sort_by_key(|row| std::cmp::Reverse(row.count));
+    sort_most_frequent_first(&mut rows);
     rows
+}
+
+fn sort_most_frequent_first(rows: &mut [ReasonCount]) {
+    rows.sort_by_key(|row| std::cmp::Reverse(row.count));
 }
 
 impl LastMinute {
@@ -276,7 +281,7 @@ fn add_reasons(own: &mut Vec<ReasonCount>, other: &[ReasonCount]) {
             None => own.push(row.clone()),
         }
     }
-    own.sort_by_key(|row| std::cmp::Reverse(row.count));
+    sort_most_frequent_first(own);
 }
 
 impl Metrics {
@@ -352,9 +357,12 @@ mod tests {
             at: start + Duration::from_secs(seconds),
             totals: TrafficTotals { reports, ..TrafficTotals::default() },
         };
-        let mut hour = last_hour(&[sample(0, 0), sample(30, 300), sample(60, 900)].into(), &sample(70, 1_500));
+        let samples = VecDeque::from([sample(0, 0), sample(30, 300), sample(60, 900)]);
+        let mut hour = last_hour(&samples, &sample(70, 1_500));
+        // The last rate includes the previous interval: 1,200 reports in 40 seconds.
         assert_eq!(hour.reports_per_s[116..], [None, Some(10.0), Some(20.0), Some(30.0)]);
-        hour.add(&last_hour(&[sample(60, 0)].into(), &sample(70, 50)));
+        let newer_node = last_hour(&[sample(60, 0)].into(), &sample(70, 50));
+        hour.add(&newer_node);
         assert_eq!(hour.reports_per_s[116..], [None, Some(10.0), Some(20.0), Some(35.0)]);
     }
 

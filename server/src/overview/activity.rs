@@ -63,7 +63,7 @@ pub(crate) struct ClusterActivity(BTreeMap<u64, NodeActivity>);
 impl ClusterActivity {
     /// Asks all other members at the same time.
     pub(crate) async fn ask_peers(node: &Node) -> Self {
-        let (_, peers) = node.other_members().unwrap_or_default();
+        let peers = node.other_members().map(|others| others.names).unwrap_or_default();
         let calls = peers.into_keys().map(|member| ask_peer(node, member));
         let answers = join_all(calls).await;
         Self(answers.into_iter().flatten().collect())

@@ -68,16 +68,16 @@ struct Registration {
     status: EngineStatus,
 }
 
-/// The latest events, and the observation with which the next one is compared.
+/// Compares each observation with the previous one, and logs the differences.
 #[derive(Default)]
-pub(crate) struct Events {
+pub(crate) struct EventRecorder {
     previous: Option<Observation>,
     log: EventLog,
 }
 
 impl Observation {
     /// Reads the current state. `connected` has the ids of the peers whose live state this node receives.
-    pub(crate) fn new(node: &Node, connected: &BTreeSet<u64>) -> Self {
+    pub(crate) fn read(node: &Node, connected: &BTreeSet<u64>) -> Self {
         let status = node.status();
         let time_s = Duration::from_micros(status.wall_us).as_secs();
         let mut now = Self { time_s, node: status.node_name, ..Self::default() };
@@ -132,16 +132,16 @@ impl Observation {
 
     fn changes_of_engines(&self, before: &Self) -> Vec<Event> {
         let mut events = Vec::new();
-        for (key, registration) in &self.registrations {
-            let id = &key.replica;
-            let Some(old) = before.registrations.get(key) else { continue };
+        for (id, registration) in &self.registrations {
+            let name = &id.replica;
+            let Some(old) = before.registrations.get(id) else { continue };
             if registration.epoch != old.epoch && !registration.is_from_node {
-                events.push(self.notice(format!("Engine {id} has registered again, probably after a restart.")));
+                events.push(self.notice(format!("Engine {name} has registered again, probably after a restart.")));
             } else if registration.status != old.status {
                 events.push(match registration.status {
-                    EngineStatus::Active => self.notice(format!("Engine {id} reports again.")),
-                    EngineStatus::Silent => self.problem(format!("Engine {id} has stopped reporting.")),
-                    EngineStatus::Leaving => self.problem(format!("Engine {id} is leaving.")),
+                    EngineStatus::Active => self.notice(format!("Engine {name} reports again.")),
+                    EngineStatus::Silent => self.problem(format!("Engine {name} has stopped reporting.")),
+                    EngineStatus::Leaving => self.problem(format!("Engine {name} is leaving.")),
                 });
             }
         }
@@ -149,7 +149,7 @@ impl Observation {
     }
 }
 
-impl Events {
+impl EventRecorder {
     /// Adds the changes since the previous observation.
     pub(crate) fn observe(&mut self, now: Observation) {
         if self.previous.is_none() {

@@ -1,4 +1,5 @@
 //! Binds or inherits all ports of the node before anything else starts, and writes their addresses to a file.
+//! The *extension*, an optional service such as the router, may have ports of its own.
 
 use crate::config::Config;
 use crate::config::table::flag_of;
@@ -18,7 +19,7 @@ const BACKLOG: i32 = 4_096;
 /// Flags of the ports that stay open while a stopping node finishes its responses.
 const NON_CLIENT_PORTS: [&str; 3] = ["--http-addr", "--internal-addr", "--node-addr"];
 
-/// A port as it is configured. The number 0 lets the system choose. Processes exchange this type in an upgrade.
+/// A port as configured, so its number may be 0. In an upgrade, it identifies a socket to the new process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Port {
     pub(super) flag: String,
@@ -175,16 +176,17 @@ impl BoundAddrs {
     /// # Errors
     /// A file that can't be written.
     pub fn write_to(&self, path: &Path) -> anyhow::Result<()> {
-        let write = || -> io::Result<()> {
-            let mut name = path.file_name().unwrap_or_default().to_owned();
-            name.push(format!(".{}.tmp", std::process::id()));
-            let temporary = path.with_file_name(name);
-            let mut file = File::create(&temporary)?;
-            file.write_all(&serde_json::to_vec(self)?)?;
-            file.write_all(b"\n")?;
-            std::fs::rename(&temporary, path)
-        };
-        write().with_context(|| format!("--addr-file {}", path.display()))
+        self.write_and_rename(path).with_context(|| format!("--addr-file {}", path.display()))
+    }
+
+    fn write_and_rename(&self, path: &Path) -> io::Result<()> {
+        let mut name = path.file_name().unwrap_or_default().to_owned();
+        name.push(format!(".{}.tmp", std::process::id()));
+        let temporary = path.with_file_name(name);
+        let mut file = File::create(&temporary)?;
+        file.write_all(&serde_json::to_vec(self)?)?;
+        file.write_all(b"\n")?;
+        std::fs::rename(&temporary, path)
     }
 }
 

@@ -3,7 +3,8 @@
 //! In an upgrade, the old process is the *predecessor* and the new process the *successor*. Their protocol is in
 //! [`crate::startup::handover`]. A *standalone* node is a single node whose extension keeps serving without the disk.
 //! An *instance* is one [`RunningNode`]; a process starts another after a failed upgrade or a *recovery*, in which an
-//! operator turns the node into a new cluster because the quorum is lost.
+//! operator turns the node into a new cluster because the quorum is lost. [`crate::startup::run`] defines *extension*
+//! and *live state*.
 
 use crate::config::Config;
 use crate::config::credentials::Credentials;
@@ -216,20 +217,11 @@ impl<'a> Process<'a> {
     /// fails, the stop resumes: its steps can be repeated, and their deadlines count from the first attempt.
     async fn drain(&mut self) {
         tracing::info!("stopping");
-        let timeout = self.config.stop_timeout();
-        systemd::notify_stopping(timeout);
+        systemd::notify_stopping(self.config.stop_timeout());
         while self.owns_node() {
-            let drained = async {
-                self.running.announce_stop(timeout).await;
-                while self.config.is_standalone() && should_wait_for_successor(&self.running, timeout) {
-                    tokio::time::sleep(SAMPLE_INTERVAL).await;
-                }
-                self.sockets.borrow_mut().close_client_ports();
-                self.running.drain(timeout).await;
-            };
             // The node stops in any case, so its extension sets no conditions for a successor.
             let successor = tokio::select! {
-                () = drained => return,
+                () = drain_instance(&self.running, self.config, &self.sockets) => return,
                 successor = self.successors.accept(self.config, &self.running.node, None, &self.sockets) => successor,
             };
             self.hand_over(successor).await;
@@ -246,27 +238,33 @@ impl<'a> Process<'a> {
     /// Releases the data directory, and waits until the successor serves and becomes the [`Owner`]. After a failure,
     /// this process listens for successors again, and the directory stays released.
     async fn hand_over(&mut self, successor: Successor) {
-        match self.release_data_dir().await {
-            Ok(()) => match successor.hand_over(self.running.updates_for_successor()).await {
-                Ok(writer) => {
-                    tracing::info!("the successor serves; finishing the open connections");
-                    self.owner = Owner::Successor(writer);
-                    return;
-                }
-                Err(error) => tracing::error!(%error, "the upgrade failed: see the log of the successor"),
-            },
+        if let Err(error) = self.release_data_dir().await {
+            let error = error_chain(&*error);
+            tracing::error!(error, "the upgrade failed: can't release the data directory");
+            successor.refuse(error).await;
+            self.listen_after_failed_upgrade().await;
+            return;
+        }
+        match successor.hand_over(self.running.updates_for_successor()).await {
+            Ok(writer) => {
+                tracing::info!("the successor serves; finishing the open connections");
+                self.owner = Owner::Successor(writer);
+            }
             Err(error) => {
-                let error = error_chain(&*error);
-                tracing::error!(error, "the upgrade failed: can't release the data directory");
-                successor.refuse(error).await;
+                tracing::error!(%error, "the upgrade failed: see the log of the successor");
+                self.listen_after_failed_upgrade().await;
             }
         }
+    }
+
+    /// Waits for the failed successor to unlock the data directory, then listens for the next one.
+    async fn listen_after_failed_upgrade(&mut self) {
         let data_dir = self.config.settings.data_dir.clone();
         _ = tokio::task::spawn_blocking(move || wait_until_unlocked(data_dir)).await;
         self.successors = SuccessorListener::listen(self.config).await;
     }
 
-    /// Starts the node again after a failed upgrade. If that fails too, the stopped node goes on serving from memory.
+    /// Starts the node again after a failed upgrade. If that fails too, the old instance goes on serving from memory.
     async fn take_back(&mut self, stop: &CancellationToken) {
         match self.start_instance().await {
             Ok(running) => {
@@ -374,6 +372,17 @@ async fn wait_for_models(running: &RunningNode, models: &[String]) -> anyhow::Re
         }
         tokio::time::sleep(SAMPLE_INTERVAL).await;
     }
+}
+
+/// Announces the stop, gives a successor time to connect, closes the client ports, and waits for the responses.
+async fn drain_instance(running: &RunningNode, config: &Config, sockets: &RefCell<Sockets>) {
+    let timeout = config.stop_timeout();
+    running.announce_stop(timeout).await;
+    while config.is_standalone() && should_wait_for_successor(running, timeout) {
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+    }
+    sockets.borrow_mut().close_client_ports();
+    running.drain(timeout).await;
 }
 
 /// True while a stopping node should keep its ports open for a successor: for at most a fifth of `stop_timeout`.

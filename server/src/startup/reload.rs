@@ -76,7 +76,7 @@ impl Reloader {
         let hangups = signal(SignalKind::hangup())?;
         let reloader = Self {
             config: Arc::clone(&current),
-            last_content: config.file.as_ref().map(|file| file.first_content.clone()),
+            last_content: config.file.as_ref().map(|file| file.initial_content.clone()),
             node: index.node.clone(),
             credentials: Arc::clone(&index.credentials),
             extension,
@@ -87,7 +87,7 @@ impl Reloader {
     }
 
     async fn run(mut self, mut hangups: Signal) {
-        // `hangups` misses a SIGHUP that arrived while the node was starting.
+        // Checks the files right away, because `hangups` misses a SIGHUP that arrived while the node was starting.
         self.reload_credentials().await;
         let mut trigger = Trigger::Timer;
         loop {
@@ -131,13 +131,7 @@ impl Reloader {
         };
         match result {
             Ok(change) => self.record_success(change),
-            Err(error) => {
-                let message = error_chain(&*error);
-                let is_repetition = !is_requested && self.status.lock().error.as_ref() == Some(&message);
-                if !is_repetition {
-                    self.record_rejection(message);
-                }
-            }
+            Err(error) => self.record_rejection(error_chain(&*error), is_requested),
         }
     }
 
@@ -153,8 +147,12 @@ impl Reloader {
         }
     }
 
-    fn record_rejection(&self, message: String) {
+    /// Counts and logs a rejection, unless an automatic retry has failed for the same reason as before.
+    fn record_rejection(&self, message: String, is_requested: bool) {
         let mut status = self.status.lock();
+        if !is_requested && status.error.as_ref() == Some(&message) {
+            return;
+        }
         status.failures += 1;
         status.error = Some(message);
         for finding in status.findings() {

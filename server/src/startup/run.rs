@@ -28,7 +28,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// Time limit for ending open connections after the node has stopped, and then again for sending the last traces.
+/// Time limit for ending open connections after the node has stopped. Callers also use it to flush traces.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time after which a retiring process logs what it is waiting for.
 const LONG_WAIT: Duration = Duration::from_secs(2);
@@ -41,7 +41,7 @@ const MAX_NOTICE: Duration = Duration::from_secs(2);
 /// timeout only gives the responses in flight more time.
 struct StopBudget {
     leadership_transfer: Duration,
-    /// Counted from the beginning of the stop. See [`MAX_NOTICE`].
+    /// Time for gateways to notice the stop, counted from its beginning.
     notice: Duration,
     /// Reserved for the steps that follow the responses: stopping the writes and the Raft node.
     after_drain: Duration,
@@ -123,7 +123,7 @@ impl RunningNode {
         start_extension: Option<StartExtension>,
         predecessor_state: Option<Frames>,
     ) -> anyhow::Result<Self> {
-        let mut startup = Startup::new(config, credentials);
+        let mut startup = Startup::begin(config, credentials);
         if predecessor_state.is_none() {
             startup.lifecycle.accepting.begin();
         }
@@ -159,7 +159,7 @@ impl RunningNode {
         // The remaining parts refer to the extension, so they start after it.
         let links = &startup.metrics.links;
         let shared_state = extension.as_ref().map(|extension| extension.shared_state());
-        let live = LiveState::new(Arc::clone(&index.reporting.index_live), shared_state, Arc::clone(links));
+        let live = LiveState::register(Arc::clone(&index.reporting.index_live), shared_state, Arc::clone(links));
         startup.spawn_until_closed(Arc::clone(&live).run(Arc::clone(links), caught_up, restored));
         tokio::spawn(Arc::clone(&index.health).run(index.node.clone()));
         if let Some(extension) = &extension {
@@ -241,7 +241,7 @@ impl RunningNode {
         }
         let waits_for_clients = self.needs_notice || !self.responses_ended.is_cancelled();
         if waits_for_clients {
-            // A failed node must not vote or acknowledge log entries in the meantime.
+            // Does nothing on a healthy node. A failed one must not vote or acknowledge log entries while it waits.
             self.node.mark_disk_failed_after_fatal_error();
         }
         if self.needs_notice {
@@ -281,17 +281,17 @@ impl RunningNode {
         Ok(self.node.release_data_dir().await?)
     }
 
-    /// Leaves new connections to the successor, and serves the accepted ones until they end or `timeout` has passed.
+    /// Leaves new connections to the successor, and serves the accepted ones for what is left of `stop_timeout`.
     /// Then waits for the responses of the extension and for `predecessor_exit`. Only `stop` limits that wait.
     pub(super) async fn retire(
         mut self,
-        timeout: Duration,
+        stop_timeout: Duration,
         stop: CancellationToken,
         predecessor_exit: Option<ProcessExit>,
     ) {
         self.lifecycle.accepting.hand_over();
         self.lifecycle.stopping.cancel();
-        let left = timeout.saturating_sub(self.stopping_for());
+        let left = stop_timeout.saturating_sub(self.stopping_for());
         _ = tokio::time::timeout(left, self.tasks.join_servers()).await;
         stop.run_until_cancelled(wait_for_responses(&self.responses_ended, predecessor_exit)).await;
         self.close().await;

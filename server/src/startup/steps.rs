@@ -1,5 +1,5 @@
 //! The steps that start the index service. [`crate::startup::run`] calls them in order, each once, so
-//! setting a `OnceLock` of the metrics cannot fail.
+//! setting a `OnceLock` of the metrics cannot fail. The *extension* is an optional service, such as the router.
 
 use crate::advice::accuracy;
 use crate::config::credentials::Credentials;
@@ -42,8 +42,8 @@ pub(super) struct Startup<'a> {
 }
 
 impl<'a> Startup<'a> {
-    /// Begins to reload the credentials, and to sample the traffic.
-    pub(super) fn new(config: &'a Config, credentials: Arc<Credentials>) -> Self {
+    /// Spawns the tasks that reload the credentials and sample the traffic.
+    pub(super) fn begin(config: &'a Config, credentials: Arc<Credentials>) -> Self {
         let lifecycle = Lifecycle::default();
         credentials.watch(lifecycle.closing.clone());
         let startup = Self { config, credentials, metrics: Arc::default(), lifecycle, tasks: Tasks::default() };
@@ -99,7 +99,7 @@ impl<'a> Startup<'a> {
         Ok(loaded)
     }
 
-    /// Loads the tokenizers, and starts the Raft node, which loads the index.
+    /// Loads the tokenizers, starts the Raft node, which loads the index, and spawns the background tasks of the index.
     pub(super) async fn start_index(&self, node_port: TcpListener) -> anyhow::Result<IndexService> {
         let models = local_models::load(self.config.settings.tokenizer_models_dir.clone()).await?;
         let tokenizers = Arc::new(Tokenizers::new(models, self.config.token_limits()));
@@ -115,7 +115,7 @@ impl<'a> Startup<'a> {
         let reporting = Arc::new(EngineReporting {
             node: node.clone(),
             health: Arc::clone(&health),
-            ancestors: AncestorSearch::start(node.clone(), Arc::clone(&index_live.lookups)),
+            ancestors: AncestorSearch::start(node.clone(), Arc::clone(&index_live.recent_lookups)),
             index_live,
             metrics: Arc::clone(&self.metrics),
             stopping: self.lifecycle.ingest_ended.clone(),
@@ -153,7 +153,7 @@ impl<'a> Startup<'a> {
         // The extension holds the node, so the node must not hold the extension.
         let extension = extension.map(Arc::downgrade);
         node.set_admin_extension(extension.clone().map(|extension| extension as Weak<dyn AdminExtension>));
-        self.set_activity_source(node, extension.clone());
+        self.set_activity_handler(node, extension.clone());
         self.set_finding_source(index, kubernetes_failures, extension);
     }
 
@@ -172,7 +172,7 @@ impl<'a> Startup<'a> {
             let mut findings = settings.lock().findings();
             findings.extend(credentials.findings());
             findings.extend(kubernetes_failures.findings());
-            findings.extend(traces::export::finding());
+            findings.extend(traces::export::lost_spans_finding());
             if let Some(extension) = extension.as_ref().and_then(Weak::upgrade) {
                 findings.extend(extension.findings());
             }
@@ -186,9 +186,9 @@ impl<'a> Startup<'a> {
     }
 
     /// Lets the Raft node report its recent traffic to the peers that assemble an overview of the cluster.
-    fn set_activity_source(&self, node: &Node, extension: Option<Weak<dyn Extension>>) {
+    fn set_activity_handler(&self, node: &Node, extension: Option<Weak<dyn Extension>>) {
         let metrics = Arc::clone(&self.metrics);
-        node.set_activity_source(move |node: Node| {
+        node.set_activity_handler(move |node: Node| {
             let metrics = Arc::clone(&metrics);
             let extension = extension.as_ref().and_then(Weak::upgrade);
             let encoding = tokio::task::spawn_blocking(move || {

@@ -3,7 +3,7 @@
 use crate::config::LogFormat;
 use crate::traces::export;
 use anyhow::Context;
-use opentelemetry_sdk::trace::SdkTracerProvider;
+use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
 use prefixd_net::log_writer::STDERR;
 use prefixd_net::{audit, escape};
 use std::backtrace::{Backtrace, BacktraceStatus};
@@ -35,6 +35,11 @@ pub struct Telemetry {
 /// # Errors
 /// `directives` is an invalid filter, or the process has already set up its log.
 pub fn start_logging(format: LogFormat, directives: &str) -> anyhow::Result<()> {
+    install(format, directives, None)
+}
+
+/// Installs the global subscriber and the panic hook. With a `tracer`, the subscriber also exports spans.
+fn install(format: LogFormat, directives: &str, tracer: Option<&SdkTracer>) -> anyhow::Result<()> {
     let (filter, handle) = reload::Layer::new(log_filter(directives)?);
     let logs = tracing_subscriber::fmt::layer().with_writer(|| &*STDERR);
     let has_colors = std::io::stderr().is_terminal();
@@ -42,7 +47,7 @@ pub fn start_logging(format: LogFormat, directives: &str) -> anyhow::Result<()> 
         LogFormat::Json => logs.json().with_filter(filter).boxed(),
         LogFormat::Text => logs.fmt_fields(EscapedFields).with_ansi(has_colors).with_filter(filter).boxed(),
     };
-    let spans = export::tracer().map(|tracer| {
+    let spans = tracer.map(|tracer| {
         let targets = Targets::new().with_target("prefixd", tracing::Level::DEBUG);
         tracing_opentelemetry::layer().with_tracer(tracer.clone()).with_filter(targets)
     });
@@ -67,8 +72,8 @@ impl Telemetry {
     ) -> anyhow::Result<Self> {
         // The subscriber needs the exporter's tracer, so a failure to start the exporter can only be logged afterwards.
         let traces = export::start(otlp_endpoint, node_name);
-        start_logging(format, directives)?;
-        if let Some(finding) = export::finding() {
+        install(format, directives, export::tracer())?;
+        if let Some(finding) = export::lost_spans_finding() {
             tracing::warn!("{finding}");
         }
         Ok(Self { traces })
@@ -117,7 +122,8 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
     STDERR.flush_until(Instant::now() + FLUSH_TIMEOUT);
 }
 
-/// Parses the log filter. Unless the filter names them, [`SILENCED_LIBRARIES`] are off and the audit log is on.
+/// Parses the log filter. Turns [`SILENCED_LIBRARIES`] off and the audit log on, each unless its name occurs anywhere
+/// in `directives`.
 pub(super) fn log_filter(directives: &str) -> anyhow::Result<EnvFilter> {
     let mut filter = EnvFilter::try_new(directives).context("--log-level")?;
     for library in SILENCED_LIBRARIES {

@@ -23,6 +23,7 @@ use tonic::transport::{Endpoint, Uri};
 /// The collector counts as slow if an export takes at least this long.
 const SLOW_EXPORT: Duration = Duration::from_secs(2);
 
+// Global like the log subscriber, because the exporter outlives a node that restarts within the process.
 static TRACER: OnceLock<SdkTracer> = OnceLock::new();
 static STATUS: Mutex<ExportStatus> = Mutex::new(ExportStatus { exported_spans: 0, failed_spans: 0, problem: None });
 
@@ -45,8 +46,8 @@ enum Problem {
     Slow { took: Duration },
 }
 
-/// Starts the exporter if the flag or the environment asks for one. An invalid configuration becomes a [`finding`].
-/// Returns `None` if tracing stays off. A process calls this once.
+/// Starts the exporter if the flag or the environment asks for one. A process calls this once.
+/// Returns `None` if tracing stays off. An invalid configuration isn't fatal: [`lost_spans_finding`] reports it.
 pub(crate) fn start(endpoint_flag: Option<&str>, node_name: &str) -> Option<SdkTracerProvider> {
     let destination = Destination::read(endpoint_flag, |name| std::env::var(name).ok())?;
     let exporter = match Exporter::new(destination) {
@@ -76,7 +77,7 @@ pub(crate) fn span_counts() -> [(&'static str, u64); 2] {
 }
 
 /// Returns a finding if the configuration is invalid, or if the last export failed or was slow.
-pub(crate) fn finding() -> Option<Finding> {
+pub(crate) fn lost_spans_finding() -> Option<Finding> {
     let problem = STATUS.lock().problem.as_ref()?.to_string();
     let fix = "check the collector, --otlp-endpoint and the OTEL_ variables";
     Some(Finding::new(Severity::Degraded, codes::TRACES_LOST, problem, fix))

@@ -35,7 +35,8 @@ impl Destination {
         if variables.is_true("OTEL_SDK_DISABLED") {
             return None;
         }
-        let endpoint = endpoint_flag.map(str::to_owned).or_else(|| variables.for_traces("OTEL_EXPORTER_OTLP_ENDPOINT"));
+        let endpoint =
+            endpoint_flag.map(str::to_owned).or_else(|| variables.get_for_traces("OTEL_EXPORTER_OTLP_ENDPOINT"));
         let is_enabled = match variables.get("OTEL_TRACES_EXPORTER") {
             Some(exporters) => exporters.to_lowercase().contains("otlp"),
             None => endpoint.is_some(),
@@ -45,7 +46,7 @@ impl Destination {
         }
 
         // Only protobuf is sent over HTTP, even for `http/json`.
-        let is_http = match variables.for_traces("OTEL_EXPORTER_OTLP_PROTOCOL") {
+        let is_http = match variables.get_for_traces("OTEL_EXPORTER_OTLP_PROTOCOL") {
             Some(protocol) => protocol.to_lowercase().starts_with("http"),
             None => endpoint.as_deref().is_some_and(suggests_http),
         };
@@ -56,7 +57,7 @@ impl Destination {
             None if is_http => format!("http://localhost:{DEFAULT_HTTP_PORT}"),
             None => format!("http://localhost:{DEFAULT_GRPC_PORT}"),
         };
-        // The specification uses the endpoint for traces as it is, and the general endpoint as a base URL.
+        // Only `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` holds a complete URL. Any other endpoint needs the path appended.
         let is_base_url = endpoint_flag.is_some() || variables.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT").is_none();
 
         let certificate = variables.file("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE");
@@ -81,23 +82,23 @@ impl Variables<'_> {
     }
 
     /// Returns the `OTLP_TRACES_` variant of a variable if it is set, and otherwise the variable itself.
-    fn for_traces(&self, name: &str) -> Option<String> {
+    fn get_for_traces(&self, name: &str) -> Option<String> {
         self.get(&name.replace("OTLP_", "OTLP_TRACES_")).or_else(|| self.get(name))
     }
 
-    /// Parses the result of [`Self::for_traces`] as a boolean.
+    /// Parses the result of [`Self::get_for_traces`] as a boolean.
     fn is_true(&self, name: &str) -> bool {
-        self.for_traces(name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+        self.get_for_traces(name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
     }
 
-    /// Returns the file whose path is the result of [`Self::for_traces`].
+    /// Returns the file whose path is the result of [`Self::get_for_traces`].
     fn file(&self, name: &'static str) -> Option<FlagFile> {
-        self.for_traces(name).map(|path| FlagFile { flag: name, path: path.into() })
+        self.get_for_traces(name).map(|path| FlagFile { flag: name, path: path.into() })
     }
 
     /// Returns the timeout of an export. A value that isn't a positive number counts as unset.
     fn timeout(&self) -> Option<Duration> {
-        let ms = self.for_traces("OTEL_EXPORTER_OTLP_TIMEOUT")?.parse().ok()?;
+        let ms = self.get_for_traces("OTEL_EXPORTER_OTLP_TIMEOUT")?.parse().ok()?;
         (ms > 0).then(|| Duration::from_millis(ms))
     }
 }

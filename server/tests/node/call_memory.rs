@@ -104,7 +104,7 @@ async fn unread_answers_are_shared_and_counted() {
 async fn ends_ingest_streams_without_a_whole_message() {
     let limits = FixedLimits {
         ingest_idle_timeout: Duration::from_millis(300),
-        max_concurrent_streams: 8,
+        max_calls_per_connection: 8,
         ..FixedLimits::default()
     };
     let server = Server::start_with_limits(&[], limits).await;

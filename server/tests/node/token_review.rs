@@ -114,7 +114,7 @@ async fn requires_an_api_server_certificate_from_the_configured_ca() {
     let (files, ca, other) = (TestFiles::new(), TestCa::new(), TestCa::new());
     let (cert, key) = files.pair("api", &ca.issue(&["127.0.0.1"]));
     let port = prefixd_net::certificates::PortCertificates::grpc(cert.into(), key.into(), None).unwrap();
-    let AcceptConfig::Standard(tls) = (port.server_tls().server)() else { unreachable!() };
+    let AcceptConfig::Standard(tls) = (port.server_tls().accept_config)() else { unreachable!() };
     let mut tls = rustls::ServerConfig::clone(&tls);
     tls.alpn_protocols = Vec::new();
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(tls));

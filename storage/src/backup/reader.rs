@@ -1,4 +1,5 @@
-//! Reader of backup files.
+//! Reader of backup files. A file has a header, compressed *chunks* of records, and an *end* with the totals. Each
+//! chunk begins with a *head*, which has its number and sizes.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -32,8 +33,8 @@ pub struct BackupReader<R> {
     records_left: u32,
     /// Counts of everything that was read so far, including the current chunk. The checksum is set at the end.
     totals: BackupEnd,
-    /// `Some` once the whole file is verified.
-    end: Option<BackupEnd>,
+    /// True once the end was read and agrees with `totals`.
+    is_verified: bool,
 }
 
 impl BackupReader<BufReader<File>> {
@@ -69,7 +70,7 @@ impl<R: Read> BackupReader<R> {
             raw_offset: 0,
             records_left: 0,
             totals,
-            end: None,
+            is_verified: false,
         })
     }
 
@@ -80,7 +81,7 @@ impl<R: Read> BackupReader<R> {
 
     /// Returns the counts and the checksum that end the file; `None` until the whole file is verified.
     pub fn end(&self) -> Option<BackupEnd> {
-        self.end
+        self.is_verified.then_some(self.totals)
     }
 
     /// Returns the next record; `None` once the end of the file has been read and verified.
@@ -89,20 +90,20 @@ impl<R: Read> BackupReader<R> {
     /// The input can't be read, is damaged, or ends early.
     pub fn next_record(&mut self) -> Result<Option<&[u8]>, BackupError> {
         while self.records_left == 0 {
-            if self.end.is_some() {
+            if self.is_verified {
                 return Ok(None);
             }
             self.read_chunk_or_end()?;
         }
-        let at = self.totals.file_bytes;
+        let chunk_end = self.totals.file_bytes;
         let chunk = self.totals.chunks - 1;
         let Some(record) = first_record(&self.raw[self.raw_offset..]) else {
-            return Err(self.damaged(at, Damage::RecordBeyondChunk { chunk }));
+            return Err(self.damaged(chunk_end, Damage::RecordBeyondChunk { chunk }));
         };
         self.raw_offset += LENGTH_BYTES + record.len();
         self.records_left -= 1;
         if self.records_left == 0 && self.raw_offset != self.raw.len() {
-            return Err(self.damaged(at, Damage::BytesAfterRecords { chunk }));
+            return Err(self.damaged(chunk_end, Damage::BytesAfterRecords { chunk }));
         }
         Ok(Some(record))
     }
@@ -173,7 +174,7 @@ impl<R: Read> BackupReader<R> {
         if self.has_trailing_bytes()? {
             return Err(self.damaged(self.totals.file_bytes, Damage::BytesAfterEnd));
         }
-        self.end = Some(end);
+        self.is_verified = true;
         Ok(())
     }
 

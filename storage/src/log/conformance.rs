@@ -42,7 +42,8 @@ pub(super) fn pos(term: u64, index: u64) -> LogPos {
 /// Returns a record with unique content. Every seventh from index 13 on is large, so that a store may split it.
 pub(super) fn record(term: u64, index: u64) -> LogRecord {
     let mut body = format!("record {index} of term {term}");
-    if index > 12 && index % 7 == 6 {
+    // The first records stay small for the tests that count bytes.
+    if index >= 13 && index % 7 == 6 {
         // The numbers are arbitrary, and only vary the size.
         body = body.repeat(300 + (index * 113 % 800) as usize);
     }
@@ -168,11 +169,12 @@ fn keeps_committed<F: Fixture>(disk: F) {
 fn refuses_gaps<F: Fixture>(disk: F) {
     let store = disk.open();
     append(&store, records(1, 5..7)).unwrap();
-    assert!(matches!(append(&store, records(1, 8..9)), Err(LogError::NotContiguous { wanted: 7, got: 8 })));
-    assert!(matches!(append(&store, records(1, 6..7)), Err(LogError::NotContiguous { wanted: 7, got: 6 })));
+    assert!(matches!(append(&store, records(1, 8..9)), Err(LogError::NotContiguous { expected: 7, found: 8 })));
+    assert!(matches!(append(&store, records(1, 6..7)), Err(LogError::NotContiguous { expected: 7, found: 6 })));
     let with_gap = vec![record(1, 7), record(1, 9)];
-    assert!(matches!(append(&store, with_gap), Err(LogError::NotContiguous { wanted: 8, got: 9 })));
-    assert!(matches!(store.purge(pos(1, 2)), Err(LogError::NotContiguous { wanted: 4, got: 2 })));
+    assert!(matches!(append(&store, with_gap), Err(LogError::NotContiguous { expected: 8, found: 9 })));
+    // A purge must reach at least the index before the first record.
+    assert!(matches!(store.purge(pos(1, 2)), Err(LogError::NotContiguous { expected: 4, found: 2 })));
     assert_eq!(all(&store), records(1, 5..7));
     store.purge(pos(1, 4)).unwrap();
     append(&store, records(1, 7..8)).unwrap();
@@ -213,6 +215,7 @@ fn purges<F: Fixture>(disk: F) {
     let store = disk.open();
     append(&store, records(1, 0..10)).unwrap();
     store.purge(pos(1, 3)).unwrap();
+    // An earlier or repeated purge changes nothing.
     store.purge(pos(1, 2)).unwrap();
     store.purge(pos(1, 3)).unwrap();
     assert_eq!(store.state().purged, Some(pos(1, 3)));
@@ -224,9 +227,10 @@ fn purges<F: Fixture>(disk: F) {
     store.purge(pos(1, 9)).unwrap();
     assert_eq!(store.state(), LogState { purged: Some(pos(1, 9)), last: Some(pos(1, 9)), ..LogState::default() });
     append(&store, records(1, 10..12)).unwrap();
+    // A purge beyond the last record, as after installing a snapshot.
     store.purge(pos(4, 100)).unwrap();
     assert_eq!(store.state(), LogState { purged: Some(pos(4, 100)), last: Some(pos(4, 100)), ..LogState::default() });
-    assert!(matches!(append(&store, records(4, 12..13)), Err(LogError::NotContiguous { wanted: 101, got: 12 })));
+    assert!(matches!(append(&store, records(4, 12..13)), Err(LogError::NotContiguous { expected: 101, found: 12 })));
     append(&store, records(4, 101..103)).unwrap();
     store.close().unwrap();
     let store = disk.open();

@@ -21,12 +21,12 @@ pub enum LogError {
     #[error("the log store is closed")]
     Closed,
     /// The records or the position don't continue the log.
-    #[error("not contiguous: got index {got}, expected {wanted}")]
+    #[error("not contiguous: got index {found}, expected {expected}")]
     NotContiguous {
         /// Index that would continue the log.
-        wanted: u64,
+        expected: u64,
         /// Index that was given.
-        got: u64,
+        found: u64,
     },
     /// A record is too large.
     #[error("record {pos:?} has {bytes} bytes, the limit is {limit}")]
@@ -51,7 +51,7 @@ pub enum OpenError {
     WrittenByLaterRelease {
         /// File with the unknown version.
         file: PathBuf,
-        /// Version that was found, and the readable ones.
+        /// A [`CodecError::UnsupportedVersion`], with the version that was found and the readable ones.
         version: CodecError,
     },
     /// The log is damaged, or older than what was reported durable. The node must not use this disk again, and nothing

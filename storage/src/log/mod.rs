@@ -4,7 +4,7 @@
 //! rules of every implementation:
 //!
 //! - Nothing is reported durable before it is synced. Until then, a change is *pending*.
-//! - A failed write or sync is never retried; the store fails for good.
+//! - A failed write or sync is never retried; the log fails for good.
 //! - A log that is older than what was reported durable is refused at open.
 //!
 //! | module | content |
@@ -109,8 +109,8 @@ pub struct LogStats {
     pub write_time: Duration,
 }
 
-/// Callback for a change: called once, when the change is durable or has failed. It runs on the store's writer thread
-/// and must not block or call the store.
+/// Callback for a change: called once, when the change is durable or has failed. It runs on the log's writer thread
+/// and must not block or call the log.
 pub type OnDurable = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 
 /// A durable log with a vote.
@@ -131,17 +131,17 @@ pub trait LogStore: Send + Sync + 'static {
     /// index.
     ///
     /// The records are readable on return, but not yet durable. Blocks only while more bytes are pending
-    /// than the store allows. On `Err` nothing was appended, and `done` is dropped without being called.
+    /// than the log allows. On `Err` nothing was appended, and `done` is dropped without being called.
     ///
     /// # Errors
-    /// The records leave a gap or are too large, or the store has failed or is closed.
+    /// The records leave a gap or are too large, or the log has failed or is closed.
     fn append(&self, records: Vec<LogRecord>, done: OnDurable) -> Result<(), LogError>;
 
     /// Returns the records of `range` that exist, in order and without a gap. Stops once the
     /// bodies reach `max_bytes`, but returns at least one record if there is any.
     ///
     /// # Errors
-    /// A record is damaged or can't be read, or the store has failed or is closed.
+    /// A record is damaged or can't be read, or the log has failed or is closed.
     fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<LogRecord>, LogError>;
 
     /// Returns what [`LogStore::read`] would, without reading the disk; `None` when some of it is not in memory.
@@ -152,7 +152,7 @@ pub trait LogStore: Send + Sync + 'static {
     /// Saves the vote. Blocks until it and all earlier appends are durable.
     ///
     /// # Errors
-    /// The write fails, or the store has failed or is closed.
+    /// The write fails, or the log has failed or is closed.
     fn save_vote(&self, vote: Vote) -> Result<(), LogError>;
 
     /// Records the committed position in memory. It becomes durable with a later change or at `close`, and may be lost
@@ -171,20 +171,19 @@ pub trait LogStore: Send + Sync + 'static {
     /// much is purged.
     ///
     /// # Errors
-    /// There is a gap between `upto` and the first record, the write fails, or the store has failed or is closed.
+    /// There is a gap between `upto` and the first record, the write fails, or the log has failed or is closed.
     fn purge(&self, upto: LogPos) -> Result<(), LogError>;
 
-    /// Returns the appended records that were never reported durable, in order, also after the store has failed. Some
-    /// of them may be on disk. After a full disk they are appended to the newly opened log, because they may be applied
-    /// already.
-    fn unconfirmed_records(&self) -> Vec<LogRecord> {
+    /// Returns the pending records in order, even after the log has failed. Some of them may be on disk. A node that
+    /// reopens its log after a full disk appends them again, because it may have applied them already.
+    fn pending_records(&self) -> Vec<LogRecord> {
         Vec::new()
     }
 
-    /// Writes and syncs everything pending, then closes the store. Later calls fail, except another `close`.
+    /// Writes and syncs everything pending, then closes the log. Later calls fail, except another `close`.
     ///
     /// # Errors
-    /// The last write fails, or the store has failed before.
+    /// The last write fails, or the log has failed before.
     fn close(&self) -> Result<(), LogError>;
 
     /// Returns statistics for monitoring.

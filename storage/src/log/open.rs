@@ -174,7 +174,7 @@ fn check_against_witness(row: &StateRow, witnessed: &StateRow) -> Result<(), Log
 fn check_records(transaction: &ReadTransaction, row: &StateRow) -> Result<(), LogDefect> {
     let mut first = None;
     let mut last: Option<LogPos> = None;
-    let mut reader = RecordReader::new(transaction, 0, u64::MAX)?;
+    let mut reader = RecordReader::new(transaction, 0..=u64::MAX)?;
     let mut body = Vec::new();
     while let Some(pos) = reader.next(&mut body)? {
         if let Some(previous) = last

@@ -52,11 +52,18 @@ pub(super) struct QueuedChange {
     pub done: OnDurable,
 }
 
+/// Limits of the records in one transaction. A single change is never split, and so may exceed them.
+#[derive(Copy, Clone)]
+pub(super) struct BatchLimits {
+    pub max_bytes: usize,
+    pub max_records: usize,
+}
+
 /// The writer's next task.
 pub(super) enum WriterTask {
     /// Commit `batch` in one transaction, which also stores Raft's `committed` position.
     Commit { batch: Vec<QueuedChange>, committed: Option<LogPos> },
-    /// Sync the commit witness, because that is due and nothing is queued.
+    /// Sync the commit witness, the file with a copy of the latest [`StateRow`].
     SyncWitness,
     /// Stop, because the log has failed.
     Stop,
@@ -115,11 +122,11 @@ impl WriteQueue {
     }
 
     /// Waits until at most `limit_bytes` are pending, then locks the state.
-    pub fn lock_when_not_full(&self, limit_bytes: usize) -> Result<MutexGuard<'_, QueueState>, LogError> {
+    pub fn wait_for_capacity(&self, limit_bytes: usize) -> Result<MutexGuard<'_, QueueState>, LogError> {
         let mut state = self.lock();
         loop {
             state.check_open()?;
-            if state.pending_bytes <= limit_bytes {
+            if state.has_capacity(limit_bytes) {
                 return Ok(state);
             }
             self.capacity_freed.wait(&mut state);
@@ -132,7 +139,7 @@ impl WriteQueue {
 
     /// Records the duration of the writer's previous task, and waits for its next one. `witness_sync_due` is when
     /// the commit witness must be synced.
-    pub fn next_task(&self, max_bytes: usize, max_records: usize, witness_sync_due: Option<Instant>) -> WriterTask {
+    pub fn finish_task_and_wait(&self, limits: BatchLimits, witness_sync_due: Option<Instant>) -> WriterTask {
         let mut state = self.lock();
         if let Some(since) = state.writing_since.take() {
             state.write_times.record(since, Instant::now());
@@ -143,7 +150,7 @@ impl WriteQueue {
             }
             if !state.queue.is_empty() {
                 state.writing_since = Some(Instant::now());
-                let batch = state.take_batch(max_bytes, max_records);
+                let batch = state.take_batch(limits);
                 return WriterTask::Commit { batch, committed: state.log.committed };
             }
             match witness_sync_due {
@@ -207,8 +214,8 @@ impl WriteQueue {
 impl QueueState {
     /// Returns an error if the log has failed or is closed.
     pub fn check_open(&self) -> Result<(), LogError> {
-        match &self.failure {
-            Some(failure) => Err(LogError::Failed(failure.clone())),
+        match self.failure() {
+            Some(error) => Err(error),
             None if self.closing => Err(LogError::Closed),
             None => Ok(()),
         }
@@ -216,6 +223,15 @@ impl QueueState {
 
     pub fn failure(&self) -> Option<LogError> {
         self.failure.as_ref().map(|failure| LogError::Failed(failure.clone()))
+    }
+
+    /// Returns the error for a call that finds the database closed: the log's failure, if it has failed.
+    pub fn closed_error(&self) -> LogError {
+        self.failure().unwrap_or(LogError::Closed)
+    }
+
+    pub fn has_capacity(&self, limit_bytes: usize) -> bool {
+        self.pending_bytes <= limit_bytes
     }
 
     /// Queues a change and returns its operation number. Call [`Self::check_open`] first, under the same lock, and
@@ -237,14 +253,14 @@ impl QueueState {
     }
 
     /// Takes changes from the queue up to the limits, at least one.
-    fn take_batch(&mut self, max_bytes: usize, max_records: usize) -> Vec<QueuedChange> {
+    fn take_batch(&mut self, limits: BatchLimits) -> Vec<QueuedChange> {
         let mut bytes = 0;
         let mut records = 0;
         let mut count = 0;
         for queued in &self.queue {
             bytes += queued.change.body_bytes();
             records += queued.change.appended().len();
-            if count > 0 && (bytes > max_bytes || records > max_records) {
+            if count > 0 && (bytes > limits.max_bytes || records > limits.max_records) {
                 break;
             }
             count += 1;

@@ -62,7 +62,7 @@ pub(super) fn read_store(
     if range.is_empty() {
         return Ok(records);
     }
-    let mut reader = RecordReader::new(&database.begin_read()?, range.start, range.end - 1)?;
+    let mut reader = RecordReader::new(&database.begin_read()?, range.start..=range.end - 1)?;
     let mut body = Vec::new();
     let mut bytes = 0;
     for index in range {

@@ -22,7 +22,7 @@ use crate::log::device::Device;
 use crate::log::error::{LogDefect, LogError, OpenError};
 use crate::log::open;
 use crate::log::options::LogOptions;
-use crate::log::queue::{Change, QueueState, WriteQueue};
+use crate::log::queue::{BatchLimits, Change, QueueState, WriteQueue};
 use crate::log::read;
 use crate::log::writer::Writer;
 use crate::log::{LogPos, LogRecord, LogState, LogStats, LogStore, MAX_RECORD_BYTES, OnDurable, Vote};
@@ -70,8 +70,7 @@ impl RedbLog {
             store: opened.store.clone(),
             witness: opened.witness,
             row: opened.row,
-            group_max_bytes: options.group_max_bytes,
-            group_max_records: options.group_max_records,
+            batch_limits: BatchLimits { max_bytes: options.group_max_bytes, max_records: options.group_max_records },
             witness_sync_due: None,
         };
         let thread = thread::Builder::new()
@@ -105,12 +104,12 @@ impl RedbLog {
         };
         drop(state);
         self.queue.wake_writer();
-        receiver.recv().unwrap_or_else(|_| Err(self.closed_error()))
+        self.wait_for_result(&receiver)
     }
 
-    /// Returns the error for a database that is closed: the log's failure if it has failed.
-    fn closed_error(&self) -> LogError {
-        self.queue.lock().failure().unwrap_or(LogError::Closed)
+    /// Blocks until the writer reports the result of a queued change, or stops without doing so.
+    fn wait_for_result(&self, receiver: &Receiver<Result<(), LogError>>) -> Result<(), LogError> {
+        receiver.recv().unwrap_or_else(|_| Err(self.queue.lock().closed_error()))
     }
 
     /// Reads records from the store. An error doesn't mark the log as failed, because a concurrent removal may have
@@ -118,9 +117,9 @@ impl RedbLog {
     fn read_store(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<LogRecord>, AccessError> {
         let guard = self.database.read();
         let Some(database) = guard.as_ref() else {
-            // `closed_error` locks the queue.
+            // The lock order forbids locking the queue while the database is locked.
             drop(guard);
-            return Err(AccessError::Rejected(self.closed_error()));
+            return Err(AccessError::Rejected(self.queue.lock().closed_error()));
         };
         self.catch_read_failure(|| read::read_store(database, range, max_bytes))
     }
@@ -130,13 +129,13 @@ impl RedbLog {
     fn catch_read_failure<T>(&self, read: impl FnOnce() -> Result<T, LogDefect>) -> Result<T, AccessError> {
         let failure = match catch_unwind(AssertUnwindSafe(read)) {
             Ok(Ok(value)) => return Ok(value),
-            Ok(Err(defect)) => self.read_failure(defect),
+            Ok(Err(defect)) => self.failure_of_defect(defect),
             Err(payload) => StorageFailure::panicked("a read", payload.as_ref()),
         };
         Err(AccessError::Unreadable(failure))
     }
 
-    fn read_failure(&self, defect: LogDefect) -> StorageFailure {
+    fn failure_of_defect(&self, defect: LogDefect) -> StorageFailure {
         match defect {
             LogDefect::Database(error) => self.store.first_failure_or_corrupt("a read", &error),
             damaged => {
@@ -153,10 +152,10 @@ impl RedbLog {
         }
         let database = self.database.read();
         let Some(database) = database.as_ref() else {
-            return Err(AccessError::Rejected(state.failure().unwrap_or(LogError::Closed)));
+            return Err(AccessError::Rejected(state.closed_error()));
         };
         self.catch_read_failure(|| {
-            let records = read::read_store(database, index..index.saturating_add(1), usize::MAX)?;
+            let records = read::read_store(database, index..index.saturating_add(1), MAX_RECORD_BYTES)?;
             records.first().map(|record| record.pos).ok_or(LogDefect::MissingRecord { index })
         })
     }
@@ -214,11 +213,11 @@ impl LogStore for RedbLog {
     }
 
     fn has_capacity(&self) -> bool {
-        self.queue.lock().pending_bytes <= self.pending_max_bytes
+        self.queue.lock().has_capacity(self.pending_max_bytes)
     }
 
     fn append(&self, records: Vec<LogRecord>, done: OnDurable) -> Result<(), LogError> {
-        let mut state = self.queue.lock_when_not_full(self.pending_max_bytes)?;
+        let mut state = self.queue.wait_for_capacity(self.pending_max_bytes)?;
         check_appendable(state.log.last, &records)?;
         let op = state.enqueue(Change::Append(records.clone()), done);
         for record in records {
@@ -278,7 +277,7 @@ impl LogStore for RedbLog {
         self.change_and_wait(|state| purge_in_memory(state, upto))
     }
 
-    fn unconfirmed_records(&self) -> Vec<LogRecord> {
+    fn pending_records(&self) -> Vec<LogRecord> {
         self.queue.lock().cache.pending_records()
     }
 
@@ -288,7 +287,7 @@ impl LogStore for RedbLog {
         if let Some(receiver) = receiver
             && !self.is_writer_thread()
         {
-            let result = receiver.recv().unwrap_or_else(|_| Err(self.closed_error()));
+            let result = self.wait_for_result(&receiver);
             self.join_writer();
             return result;
         }
@@ -329,7 +328,7 @@ fn check_appendable(mut last: Option<LogPos>, records: &[LogRecord]) -> Result<(
         if let Some(last) = last
             && last.index.checked_add(1) != Some(pos.index)
         {
-            return Err(LogError::NotContiguous { wanted: last.index.saturating_add(1), got: pos.index });
+            return Err(LogError::NotContiguous { expected: last.index.saturating_add(1), found: pos.index });
         }
         if body.len() > MAX_RECORD_BYTES {
             return Err(LogError::TooLarge { pos: *pos, bytes: body.len(), limit: MAX_RECORD_BYTES });
@@ -348,7 +347,7 @@ fn purge_in_memory(state: &mut QueueState, upto: LogPos) -> Result<Option<Change
         && first > upto.index.saturating_add(1)
     {
         // Otherwise the first record would not follow the purge position.
-        return Err(AccessError::Rejected(LogError::NotContiguous { wanted: first - 1, got: upto.index }));
+        return Err(AccessError::Rejected(LogError::NotContiguous { expected: first - 1, found: upto.index }));
     }
     let keeps_records = state.first.is_some() && state.log.last.is_some_and(|last| last.index > upto.index);
     if keeps_records {

@@ -8,11 +8,12 @@
 //!
 //! The checksum covers index, term, length and the whole body, so a record under a wrong key is detected as well.
 //!
-//! A record is split into *pieces* because redb stores a value in a power-of-two number of pages, of which almost half
-//! can be unused. The pieces after the first are its *parts*. Only `piece_lengths` decides where to split: a reader
+//! A record is split into *parts* because redb stores a value in a power-of-two number of pages, of which almost half
+//! can be unused. The first part is stored in `records`. Only `part_lengths` decides where to split: a reader
 //! joins whatever parts it finds.
 
 use std::iter;
+use std::ops::RangeInclusive;
 
 use bytes::Buf;
 use redb::{ReadTransaction, StorageError, Table, TableDefinition, TableError};
@@ -40,20 +41,20 @@ pub(super) type PartKey = (u64, u32);
 const RECORD_HEADER_BYTES: usize = 20;
 /// Upper limit of what redb itself needs in the pages of a value.
 const PAGE_OVERHEAD_BYTES: usize = 32;
-/// Bytes that may stay unused after the last piece of any value.
+/// Bytes that may stay unused after the last part of any value.
 const SLACK_BYTES: usize = 2048;
 /// A large value may waste more than [`SLACK_BYTES`]: up to `1 / SLACK_DIVISOR` of its size.
 const SLACK_DIVISOR: usize = 16;
 
-/// Returns the lengths of the pieces in which a value is stored, six at most. All but the last fill their pages; the
+/// Returns the lengths of the parts in which a value is stored, six at most. All but the last fill their pages; the
 /// last leaves few bytes unused, or is small enough to share a page.
 ///
-/// The first piece goes into [`RECORDS`], and the others into [`PARTS`].
-fn piece_lengths(value_bytes: usize) -> impl Iterator<Item = usize> {
+/// The first part goes into [`RECORDS`], and the others into [`PARTS`].
+fn part_lengths(value_bytes: usize) -> impl Iterator<Item = usize> {
     let slack_bytes = PAGE_OVERHEAD_BYTES + SLACK_BYTES.max(value_bytes / SLACK_DIVISOR);
     let mut remaining_bytes = value_bytes;
     iter::from_fn(move || {
-        let length = next_piece_length(remaining_bytes, slack_bytes);
+        let length = next_part_length(remaining_bytes, slack_bytes);
         remaining_bytes -= length;
         (length > 0).then_some(length)
     })
@@ -61,7 +62,7 @@ fn piece_lengths(value_bytes: usize) -> impl Iterator<Item = usize> {
 
 /// Returns `remaining_bytes` if their allocation wastes at most `slack_bytes`, and otherwise the length that exactly
 /// fills the next smaller allocation.
-fn next_piece_length(remaining_bytes: usize, slack_bytes: usize) -> usize {
+fn next_part_length(remaining_bytes: usize, slack_bytes: usize) -> usize {
     let allocated_bytes = (remaining_bytes + PAGE_OVERHEAD_BYTES).next_power_of_two();
     let unused_bytes = allocated_bytes - remaining_bytes;
     if unused_bytes <= slack_bytes { remaining_bytes } else { allocated_bytes / 2 - PAGE_OVERHEAD_BYTES }
@@ -84,8 +85,8 @@ impl<'t> RecordTables<'t> {
     pub fn insert(&mut self, record: &LogRecord) -> Result<(), StorageError> {
         // The length fits, because `append` limits it to `MAX_RECORD_BYTES`.
         let body_bytes = record.body.len() as u32;
-        let mut lengths = piece_lengths(RECORD_HEADER_BYTES + record.body.len());
-        // The first piece always contains the whole header.
+        let mut lengths = part_lengths(RECORD_HEADER_BYTES + record.body.len());
+        // The first part always contains the whole header.
         let body_start_bytes = lengths.next().map_or(0, |length| length - RECORD_HEADER_BYTES);
         let (body_start, mut rest) = record.body.split_at(body_start_bytes);
         self.scratch.clear();
@@ -137,8 +138,8 @@ struct Part {
 }
 
 impl RecordReader {
-    /// Reads the records from index `first` to `last`, both included.
-    pub fn new(transaction: &ReadTransaction, first: u64, last: u64) -> Result<RecordReader, redb::Error> {
+    pub fn new(transaction: &ReadTransaction, indexes: RangeInclusive<u64>) -> Result<RecordReader, redb::Error> {
+        let (first, last) = indexes.into_inner();
         let records = transaction.open_table(RECORDS)?.range(first..=last)?;
         let parts = transaction.open_table(PARTS)?.range((first, 0)..=(last, u32::MAX))?;
         Ok(RecordReader { records, parts, next_part: None })

@@ -17,7 +17,7 @@ use redb::Database;
 use crate::failure::StorageFailure;
 use crate::log::commit_witness::CommitWitness;
 use crate::log::device::Device;
-use crate::log::queue::{Change, QueuedChange, WriteQueue, WriterTask};
+use crate::log::queue::{BatchLimits, Change, QueuedChange, WriteQueue, WriterTask};
 use crate::log::schema::{RecordTables, STATE, STATE_KEY};
 use crate::log::state_row::StateRow;
 use crate::log::{LogError, LogPos};
@@ -34,8 +34,7 @@ pub(super) struct Writer {
     pub witness: CommitWitness,
     /// State row of the latest commit.
     pub row: StateRow,
-    pub group_max_bytes: usize,
-    pub group_max_records: usize,
+    pub batch_limits: BatchLimits,
     /// Deadline for syncing the witness; `None` if it has no unsynced write.
     pub witness_sync_due: Option<Instant>,
 }
@@ -56,7 +55,7 @@ impl Writer {
 
     fn run_tasks(&mut self) -> Result<(), StorageFailure> {
         loop {
-            match self.queue.next_task(self.group_max_bytes, self.group_max_records, self.witness_sync_due) {
+            match self.queue.finish_task_and_wait(self.batch_limits, self.witness_sync_due) {
                 WriterTask::Stop => {
                     drop(take_database(&self.database));
                     return Ok(());
@@ -100,8 +99,8 @@ impl Writer {
         if changes_something || committed != self.row.committed {
             self.commit(batch, committed)?;
         }
-        // If the newest commit is damaged, redb falls back to the one before. A synced witness shows that, so a vote
-        // can't be lost unnoticed. Appends wait for the periodic sync; the other changes are rare.
+        // If the newest commit is damaged, redb falls back to the one before. A synced witness reveals the fallback, so
+        // a vote can't be lost unnoticed. Appends are too frequent for a second sync, and rely on the periodic one.
         let has_only_appends = batch.iter().all(|queued| matches!(queued.change, Change::Append(_)));
         if !has_only_appends {
             self.sync_witness()?;
@@ -110,7 +109,7 @@ impl Writer {
             && let Some(database) = take_database(&self.database)
         {
             database.close().map_err(|error| self.store.first_failure_or_corrupt("closing", &error))?;
-            self.check_store()?;
+            self.check_unreported_io_error()?;
         }
         Ok(())
     }
@@ -126,7 +125,7 @@ impl Writer {
             write_batch(database, batch, &row)
                 .map_err(|error| self.store.first_failure_or_corrupt("a commit", &error))?;
         }
-        self.check_store()?;
+        self.check_unreported_io_error()?;
         self.row = row;
         self.witness.write(row).map_err(|error| self.witness.device().first_failure_or_corrupt("a write", &error))?;
         self.witness_sync_due.get_or_insert_with(|| Instant::now() + WITNESS_SYNC_DELAY);
@@ -134,7 +133,7 @@ impl Writer {
     }
 
     /// Returns an I/O error of the store that redb did not report.
-    fn check_store(&self) -> Result<(), StorageFailure> {
+    fn check_unreported_io_error(&self) -> Result<(), StorageFailure> {
         self.store.first_failure().map_or(Ok(()), |failure| Err(failure.clone()))
     }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use crate::atomic_file::{parent, sync_dir};
-use crate::snapshot::error::{Damage, SnapshotError, StreamTotals};
+use crate::snapshot::error::{Damage, SnapshotError};
 use crate::snapshot::frames::FrameReader;
 use crate::snapshot::manifest::{SLED_DIR_NAME, SnapshotManifest, StoredManifest};
 use crate::snapshot::sled_db::{ChunkReader, SledDb};
@@ -72,7 +72,7 @@ impl Generation {
         self.db.try_lock().is_none_or(|db| db.strong_count() > 0)
     }
 
-    pub(super) fn stored(&self) -> &StoredManifest {
+    pub(super) fn stored_manifest(&self) -> &StoredManifest {
         &self.stored
     }
 
@@ -128,13 +128,8 @@ impl SnapshotRecords {
     }
 
     fn check_totals(&self) -> Result<(), SnapshotError> {
-        let stored = &self.generation.stored;
         let found = self.frames.totals();
-        let expected = StreamTotals {
-            records: stored.manifest.records,
-            bytes: stored.stream_bytes,
-            checksum: stored.stream_checksum,
-        };
+        let expected = self.generation.stored.stream_totals();
         if found == expected && self.frames.unread_bytes() == 0 {
             return Ok(());
         }

@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::Xxh3;
 use crate::atomic_file::{sync_and_drop_cache, write_atomically};
 use crate::codec::{self, Magic};
 use crate::log::LogPos;
-use crate::snapshot::error::{Damage, SnapshotError};
+use crate::snapshot::error::{Damage, SnapshotError, StreamTotals};
 
 pub(super) const MANIFEST_FILE_NAME: &str = "manifest";
 /// Subdirectory of a generation that holds the database.
@@ -93,6 +93,11 @@ impl StoredManifest {
         // The extra byte makes decoding fail for a file that is too long.
         file.take(limit as u64 + 1).read_to_end(&mut bytes).map_err(SnapshotError::io(&path))?;
         codec::decode(MAGIC, VERSION..=VERSION, &bytes).map_err(|source| SnapshotError::Manifest { path, source })
+    }
+
+    /// Returns the totals that a reader of all records must arrive at.
+    pub fn stream_totals(&self) -> StreamTotals {
+        StreamTotals { records: self.manifest.records, bytes: self.stream_bytes, checksum: self.stream_checksum }
     }
 
     /// Returns the size of all files of the database.

@@ -33,7 +33,7 @@ use crate::snapshot::frames::CHUNK_BYTES;
 const SLED_CACHE_CAPACITY_BYTES: u64 = 8 << 20;
 /// Minimum number of cached bytes at which the database is reopened.
 const MIN_REOPEN_AT_BYTES: u64 = 4 << 20;
-/// A large database is reopened at most this often while it is read, because the time to open it grows with its size.
+/// Maximum number of reopenings while all chunks are read. The time to open a database grows with its size.
 const MAX_REOPENINGS_PER_SCAN: u64 = 64;
 /// A written chunk is in memory twice: in the cache, and in a buffer until it is on disk.
 const COPIES_PER_WRITTEN_CHUNK: u64 = 2;
@@ -94,12 +94,12 @@ impl SledDb {
         let mut slot = self.opened.lock();
         let opened = self.reopen_if_cache_is_full(&mut slot)?;
         // The first read has no lower bound, so that it also finds keys that don't belong in the database.
-        let after = first.checked_sub(1).map_or(Bound::Unbounded, |last| Bound::Excluded(last.to_be_bytes()));
+        let lower_bound = if first == 0 { Bound::Unbounded } else { Bound::Excluded((first - 1).to_be_bytes()) };
         run_sled(&self.path, "read", || {
-            for pair in opened.db.range((after, Bound::Unbounded)).take(CHUNKS_PER_READ) {
+            for pair in opened.db.range((lower_bound, Bound::Unbounded)).take(CHUNKS_PER_READ) {
                 let (key, value) = pair?;
                 opened.cached_bytes += value.len() as u64;
-                out.push_back((key, value));
+                out.push_back(KeyValue { key, value });
             }
             free_garbage();
             Ok(())
@@ -177,7 +177,7 @@ impl OpenSled {
 pub(super) struct ChunkWriter {
     db: SledDb,
     /// Chunks whose keys still have empty values.
-    waiting: VecDeque<Vec<u8>>,
+    unwritten: VecDeque<Vec<u8>>,
     /// Number of chunks whose values are stored.
     written: u64,
 }
@@ -188,26 +188,26 @@ impl ChunkWriter {
         std::fs::create_dir(path).map_err(SnapshotError::io(path))?;
         let opened = OpenSled::open_or_create(path, MIN_REOPEN_AT_BYTES)?;
         let db = SledDb { path: path.to_owned(), opened: Mutex::new(Some(opened)) };
-        Ok(ChunkWriter { db, waiting: VecDeque::new(), written: 0 })
+        Ok(ChunkWriter { db, unwritten: VecDeque::new(), written: 0 })
     }
 
     /// Inserts the key of the next chunk with an empty value. The chunk itself is stored [`KEYS_AHEAD`] calls later.
     pub fn push(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
-        let number = self.written + self.waiting.len() as u64;
+        let number = self.written + self.unwritten.len() as u64;
         self.db.put(number, &[])?;
-        self.waiting.push_back(chunk.to_vec());
-        self.write_all_but(KEYS_AHEAD)
+        self.unwritten.push_back(chunk.to_vec());
+        self.write_all_but_last(KEYS_AHEAD)
     }
 
     /// Writes the remaining chunks, and closes the database.
     pub fn close(&mut self) -> Result<(), SnapshotError> {
-        self.write_all_but(0)?;
+        self.write_all_but_last(0)?;
         self.db.close()
     }
 
-    fn write_all_but(&mut self, kept: usize) -> Result<(), SnapshotError> {
-        let due = self.waiting.len().saturating_sub(kept);
-        for chunk in self.waiting.drain(..due) {
+    fn write_all_but_last(&mut self, count: usize) -> Result<(), SnapshotError> {
+        let due = self.unwritten.len().saturating_sub(count);
+        for chunk in self.unwritten.drain(..due) {
             self.db.put(self.written, &chunk)?;
             self.written += 1;
         }
@@ -215,7 +215,10 @@ impl ChunkWriter {
     }
 }
 
-type KeyValue = (sled::IVec, sled::IVec);
+struct KeyValue {
+    key: sled::IVec,
+    value: sled::IVec,
+}
 
 /// Reads the chunks of a database in order, and checks that none is missing.
 pub(super) struct ChunkReader {
@@ -232,7 +235,7 @@ impl ChunkReader {
         if self.buffered.is_empty() {
             self.db.read_chunks(self.next_number, &mut self.buffered)?;
         }
-        let Some((key, value)) = self.buffered.pop_front() else { return Ok(None) };
+        let Some(KeyValue { key, value }) = self.buffered.pop_front() else { return Ok(None) };
         if *key != self.next_number.to_be_bytes() || value.len() > CHUNK_BYTES {
             return Err(SnapshotError::damaged(&self.db.path, Damage::MissingChunk { number: self.next_number }));
         }

@@ -48,8 +48,8 @@ struct Writers {
 }
 
 struct Generations {
-    /// The latest first, see [`Generations::insert`].
-    ranked: Vec<NumberedGeneration>,
+    /// Ordered by log position, see [`Generations::insert`].
+    latest_first: Vec<NumberedGeneration>,
     next_number: u64,
 }
 
@@ -112,7 +112,7 @@ impl SnapshotStore {
         })
     }
 
-    /// Refuses new generations from now on. Returns true once no generation is being written or read.
+    /// Refuses new generations from now on, whatever the result. Returns true once none is being written or read.
     pub fn try_close(&self) -> bool {
         let mut writers = self.inner.writers.lock();
         writers.are_refused = true;
@@ -122,12 +122,12 @@ impl SnapshotStore {
 
     /// Returns the latest generation.
     pub fn latest(&self) -> Option<Arc<Generation>> {
-        self.inner.generations.lock().ranked.first().map(|latest| latest.generation.clone())
+        self.inner.generations.lock().latest_first.first().map(|latest| latest.generation.clone())
     }
 
     /// Returns the kept generations, the latest first.
     pub fn generations(&self) -> Vec<Arc<Generation>> {
-        self.inner.generations.lock().ranked.iter().map(|kept| kept.generation.clone()).collect()
+        self.inner.generations.lock().latest_first.iter().map(|kept| kept.generation.clone()).collect()
     }
 
     /// Deletes all generations except the latest, each as soon as nothing uses it.
@@ -145,10 +145,7 @@ impl SnapshotStore {
         reason: &str,
     ) -> Result<Vec<SetAsideGeneration>, SnapshotError> {
         let mut generations = self.inner.generations.lock();
-        let Some(at) = generations.ranked.iter().position(|known| Arc::ptr_eq(&known.generation, generation)) else {
-            return Ok(Vec::new());
-        };
-        let damaged = generations.ranked.remove(at);
+        let Some(damaged) = generations.remove(generation) else { return Ok(Vec::new()) };
         let mut set_aside = vec![set_dir_aside(&self.inner.dir, damaged.number, generation.path(), reason.to_owned())?];
         set_aside.extend(generations.set_aside_until_intact(&self.inner.dir)?);
         Ok(set_aside)
@@ -194,7 +191,7 @@ impl StoreInner {
 
 impl Generations {
     fn empty() -> Generations {
-        Generations { ranked: Vec::new(), next_number: 1 }
+        Generations { latest_first: Vec::new(), next_number: 1 }
     }
 
     /// Reads the manifests in `dir`, and sets the generations with a damaged manifest aside.
@@ -221,20 +218,26 @@ impl Generations {
     /// Adds a generation. The log position ranks before the number, because a snapshot that was begun earlier may be
     /// finished later, and must not be taken for the latest.
     fn insert(&mut self, number: u64, generation: Arc<Generation>) {
-        self.ranked.push(NumberedGeneration { number, generation });
-        self.ranked.sort_by_key(|kept| std::cmp::Reverse((kept.generation.manifest().last, kept.number)));
+        self.latest_first.push(NumberedGeneration { number, generation });
+        self.latest_first.sort_by_key(|kept| std::cmp::Reverse((kept.generation.manifest().last, kept.number)));
+    }
+
+    /// Removes a generation, but not its files. Returns `None` if it was pruned or set aside already.
+    fn remove(&mut self, generation: &Arc<Generation>) -> Option<NumberedGeneration> {
+        let at = self.latest_first.iter().position(|kept| Arc::ptr_eq(&kept.generation, generation))?;
+        Some(self.latest_first.remove(at))
     }
 
     /// Verifies the files of the latest generation; sets it aside and goes on with the next one if it is damaged.
     fn set_aside_until_intact(&mut self, dir: &Path) -> Result<Vec<SetAsideGeneration>, SnapshotError> {
         let mut set_aside = Vec::new();
-        while let Some(latest) = self.ranked.first()
+        while let Some(latest) = self.latest_first.first()
             && let Err(error) = latest.generation.clean_and_verify_files()
         {
             if !error.is_damage() {
                 return Err(error);
             }
-            let damaged = self.ranked.remove(0);
+            let damaged = self.latest_first.remove(0);
             set_aside.push(set_dir_aside(dir, damaged.number, damaged.generation.path(), error.to_string())?);
         }
         Ok(set_aside)
@@ -242,7 +245,7 @@ impl Generations {
 
     /// Removes all but the latest `kept` generations. Their files are deleted once no reader uses them.
     fn prune(&mut self, kept: usize) {
-        for old in self.ranked.drain(kept.min(self.ranked.len())..) {
+        for old in self.latest_first.drain(kept.min(self.latest_first.len())..) {
             old.generation.delete_on_drop();
         }
     }
@@ -266,7 +269,7 @@ impl Drop for TemporaryDir {
     }
 }
 
-/// Renames a damaged generation, and deletes the oldest damaged ones if there are too many.
+/// Renames the generation at `path` to `bad-N` in `dir`, and deletes all but the latest [`KEPT_DAMAGED`] of those.
 fn set_dir_aside(dir: &Path, number: u64, path: &Path, reason: String) -> Result<SetAsideGeneration, SnapshotError> {
     let new_path = dir.join(numbered_name(DAMAGED_PREFIX, number));
     fs::rename(path, &new_path).map_err(SnapshotError::io(path))?;

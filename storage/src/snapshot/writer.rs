@@ -1,4 +1,5 @@
-//! Writing a generation: add records, seal it, publish it.
+//! Writes a snapshot into a temporary directory. *Sealing* verifies its records and adds the manifest. *Publishing*
+//! then makes it a *generation*, one of the durable snapshots of the store.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -109,7 +110,7 @@ impl SealedSnapshot {
     /// A file can't be synced, renamed or removed.
     pub fn publish(self) -> Result<Arc<Generation>, SnapshotError> {
         sync_tree(&self.dir.path)?;
-        self.store.publish(self.dir, self.generation.stored().clone())
+        self.store.publish(self.dir, self.generation.stored_manifest().clone())
     }
 }
 

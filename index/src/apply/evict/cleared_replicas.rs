@@ -25,7 +25,7 @@ impl Index {
         }
         replica.is_cleared.store(true, Ordering::Relaxed);
         self.remove_from_orders(replica.number);
-        self.unregister_replica(guard, replica);
+        self.remove_replica_name(guard, replica);
         self.count_as_dead(replica, entries);
         self.queue_for_purge(replica, self.next_clear_number);
         self.next_clear_number = self.next_clear_number.wrapping_add(1);

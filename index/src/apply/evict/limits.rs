@@ -6,7 +6,7 @@
 
 use crate::applied::Applied;
 use crate::apply::Index;
-use crate::apply::evict::same_age::SMALL_GROUP;
+use crate::apply::evict::same_age::max_group_spans;
 use crate::apply::order::eviction_order::VictimKey;
 use crate::apply::registry::CatalogGuard;
 use crate::period;
@@ -39,10 +39,14 @@ impl Index {
         self.totals.entries - self.totals.reserved_entries
     }
 
+    /// Maximum of [`Self::capped_entries`], if the index has a cap.
+    pub(crate) fn entry_cap(&self) -> Option<u64> {
+        Some(self.meta.max_entries).filter(|&cap| cap > 0)
+    }
+
     /// Entries above the cap.
     pub(crate) fn excess_entries(&self) -> u64 {
-        let has_cap = self.meta.max_entries > 0;
-        if has_cap { self.capped_entries().saturating_sub(self.meta.max_entries) } else { 0 }
+        self.entry_cap().map_or(0, |cap| self.capped_entries().saturating_sub(cap))
     }
 
     /// Evicts entries until the index is within the cap, at most `budget`. Returns how many.
@@ -141,11 +145,11 @@ impl Index {
         if excess.entries == 1 {
             return None;
         }
-        let as_old = self.orders.victims.iter(excess.tenant).take_while(|key| key.age.last_seen_us <= seen_us);
-        // Each replica has at least one slab, so a group with more replicas is too large to search.
-        let max_replicas = usize::try_from(excess.entries.max(SMALL_GROUP)).unwrap_or(usize::MAX);
+        let oldest_keys = self.orders.victims.iter(excess.tenant).take_while(|key| key.age.last_seen_us <= seen_us);
+        // Each replica has at least one span, so a group with more replicas is too large to search.
+        let max_replicas = usize::try_from(max_group_spans(excess.entries)).unwrap_or(usize::MAX);
         let replicas: Vec<u32> =
-            as_old.take(max_replicas.saturating_add(1)).map(|key| key.age.replica.number).collect();
+            oldest_keys.take(max_replicas.saturating_add(1)).map(|key| key.age.replica.number).collect();
         if replicas.is_empty() || replicas.len() > max_replicas {
             return None;
         }

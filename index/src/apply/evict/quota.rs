@@ -122,10 +122,10 @@ impl Index {
     /// Updates the order of prefixes after entries were added or refreshed.
     pub(crate) fn update_prefix_order(&mut self, replica: &Replica, edit: &SlabEdit, seen_us: u64) {
         let tenant = &replica.domain.tenant;
-        let Some(prefixes) = &self.tenants[tenant.number].prefix_order else { return };
-        // With equal last-seen times, a larger token count moves the prefix forward.
-        let may_move_forward = edit.newest_us.is_some_and(|newest_us| seen_us <= newest_us);
-        if edit.prefixes_added > 0 || may_move_forward || prefixes.may_precede_exact_key(seen_us) {
+        let Some(order) = &self.tenants[tenant.number].prefix_order else { return };
+        // With equal last-seen times, a larger token count makes the prefix due for eviction earlier.
+        let may_rank_earlier = edit.prior_newest_us.is_some_and(|newest_us| seen_us <= newest_us);
+        if edit.prefixes_added > 0 || may_rank_earlier || order.may_precede_exact_key(seen_us) {
             self.add_to_prefix_order(tenant, edit.slab, seen_us);
         }
     }
@@ -139,9 +139,9 @@ impl Index {
     /// Adds a slab to the order of prefixes, if there is one.
     pub(crate) fn add_to_prefix_order(&mut self, tenant: &Tenant, slab: u32, seen_us: u64) {
         let Self { tenants, store, .. } = self;
-        if let Some(prefixes) = &mut tenants[tenant.number].prefix_order {
-            prefixes.push_by_age(slab, seen_us);
-            prefixes.compact_if_due(|slab| store.oldest_us(slab).map(|oldest_us| EvictionRank::lowest(0, oldest_us)));
+        if let Some(order) = &mut tenants[tenant.number].prefix_order {
+            order.push_by_age(slab, seen_us);
+            order.compact_if_due(|slab| store.oldest_us(slab).map(|oldest_us| EvictionRank::lowest(0, oldest_us)));
         }
     }
 
@@ -151,8 +151,8 @@ impl Index {
             self.tenants[tenant.number].prefix_order = Some(self.build_prefix_order(tenant));
         }
         let Self { tenants, store, partitions, .. } = self;
-        let prefixes = tenants[tenant.number].prefix_order.as_mut()?;
-        prefixes.first(|slab| {
+        let order = tenants[tenant.number].prefix_order.as_mut()?;
+        order.first(|slab| {
             let partition = &partitions.get(store.partition_of(slab)?)?.shared;
             // The slab number may have been reused for another tenant.
             if partition.domain.tenant.id != tenant.id {
@@ -183,10 +183,10 @@ impl Index {
     ) -> Evicted {
         let Some(top) = self.first_prefix(tenant, cache) else { return Evicted::default() };
         let slots = self.store.slots_at(top.slab, top.first.position);
-        // A span is evicted from its end toward its start.
-        let span_has_more = top.first.span_start < top.first.position;
-        if span_has_more && let [slot] = slots[..] {
-            let ranges = self.store.ranges_to_evict(top.position(), slot, RankBy::Age, top.next, limit);
+        if top.first.span_has_more
+            && let [slot] = slots[..]
+        {
+            let ranges = self.store.ranges_to_evict(top.position(), slot, RankBy::Age, top.others_bound, limit);
             let removed = self.remove_from_slot(guard, &top, slot, &ranges);
             return Evicted { prefixes: removed, entries: removed };
         }

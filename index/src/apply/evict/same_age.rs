@@ -15,7 +15,12 @@ use std::sync::Arc;
 /// A group isn't searched if it exceeds the number of entries to evict by more than this factor.
 const MAX_GROUP_FACTOR: u64 = 16;
 /// Groups of up to this many entries or spans are always searched.
-pub(super) const SMALL_GROUP: u64 = 64;
+const SMALL_GROUP_LEN: u64 = 64;
+
+/// Returns the number of spans above which a group isn't searched for `limit` entries.
+pub(super) fn max_group_spans(limit: u64) -> u64 {
+    limit.max(SMALL_GROUP_LEN)
+}
 
 /// A *member* of a group: one span, with its replica and slab.
 struct GroupMember {
@@ -62,8 +67,8 @@ impl Index {
     /// group is too large to search for `limit` entries.
     fn find_group(&mut self, replicas: &[u32], seen_us: u64, limit: u64) -> Option<Vec<GroupMember>> {
         let mut members = Vec::new();
-        let max_entries = limit.saturating_mul(MAX_GROUP_FACTOR).max(SMALL_GROUP);
-        let max_members = limit.max(SMALL_GROUP);
+        let max_entries = limit.saturating_mul(MAX_GROUP_FACTOR).max(SMALL_GROUP_LEN);
+        let max_members = max_group_spans(limit);
         let mut entries = 0;
         for &replica in replicas {
             let state = self.replicas.get_mut(replica)?;

@@ -19,11 +19,7 @@ impl Index {
         let mut budget = full_budget - purged;
         budget -= self.expire_entries(&guard, budget, applied);
         if budget > 0 {
-            let tenants: Vec<String> = self.policies.quotas.keys().cloned().collect();
-            for tenant in tenants {
-                // A prefix is evicted from all replicas at once, which can exceed the budget.
-                budget = budget.saturating_sub(self.enforce_quota(&guard, &tenant, budget, applied));
-            }
+            budget -= self.enforce_all_quotas(&guard, budget, applied);
         }
         budget -= self.enforce_cap(&guard, budget, applied);
 
@@ -33,6 +29,17 @@ impl Index {
         let expired_engines = self.expire_engines(&guard, full_budget);
         self.sweep_exhausted_budget =
             budget == 0 || [expired_stats, expired_sessions, expired_engines].contains(&full_budget);
+    }
+
+    /// Enforces the quota of each tenant. Returns the part of `budget` that was used.
+    fn enforce_all_quotas(&mut self, guard: &CatalogGuard<'_>, budget: u64, applied: &mut Applied) -> u64 {
+        let tenants: Vec<String> = self.policies.quotas.keys().cloned().collect();
+        let mut remaining = budget;
+        for tenant in tenants {
+            // A prefix is evicted from all replicas at once, which can exceed the budget.
+            remaining = remaining.saturating_sub(self.enforce_quota(guard, &tenant, remaining, applied));
+        }
+        budget - remaining
     }
 
     /// Removes at most `limit` expired entries, oldest first. Returns how many.
@@ -113,7 +120,7 @@ impl Index {
         let mut expired = 0;
         while expired < limit {
             let first = self.orders.stats.first_expired(self.time_us, self.meta.default_ttl_us);
-            let Some(replica) = first.map(|key| key.number) else { break };
+            let Some(replica) = first.map(|key| key.replica_number) else { break };
             self.expire_stats(guard, replica);
             expired += 1;
         }

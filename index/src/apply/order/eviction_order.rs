@@ -71,8 +71,7 @@ pub(crate) struct StatsKey {
     pub(crate) tenant: Arc<str>,
     pub(crate) model: Arc<str>,
     pub(crate) replica: Arc<str>,
-    /// Number of the replica.
-    pub(crate) number: u32,
+    pub(crate) replica_number: u32,
 }
 
 /// TTL of a tenant. Tenants without their own share a class, so that a new default doesn't change the order.
@@ -150,23 +149,23 @@ impl<C: Ord, K: Ord> ClassOrder<C, K> {
 }
 
 impl<K: Aged> TtlOrder<K> {
-    /// Returns the expired key that follows [`Self::first_expired`].
-    pub(crate) fn second_expired(&self, now_us: u64, default_ttl_us: u64) -> Option<&K> {
-        let mut candidates: Vec<&K> = Vec::new();
-        for (class, keys) in &self.0 {
-            candidates
-                .extend(keys.iter().take(2).filter(|key| class.has_expired(key.since_us(), now_us, default_ttl_us)));
-        }
-        candidates.sort_unstable();
-        candidates.get(1).copied()
-    }
-
     /// First expired key over all classes.
     pub(crate) fn first_expired(&self, now_us: u64, default_ttl_us: u64) -> Option<&K> {
         let first_of_each_class = self.0.iter().filter_map(|(class, keys)| {
             keys.first().filter(|key| class.has_expired(key.since_us(), now_us, default_ttl_us))
         });
         first_of_each_class.min()
+    }
+
+    /// Returns the expired key that follows [`Self::first_expired`].
+    pub(crate) fn second_expired(&self, now_us: u64, default_ttl_us: u64) -> Option<&K> {
+        let mut candidates: Vec<&K> = Vec::new();
+        for (class, keys) in &self.0 {
+            let first_two = keys.iter().take(2);
+            candidates.extend(first_two.filter(|key| class.has_expired(key.since_us(), now_us, default_ttl_us)));
+        }
+        candidates.sort_unstable();
+        candidates.get(1).copied()
     }
 }
 

@@ -25,6 +25,10 @@ impl LowerBound {
         Self((coarse_rank(accesses, seen_us) << u32::BITS) | u128::from(slab))
     }
 
+    fn of(rank: EvictionRank, slab: u32) -> Self {
+        Self::new(rank.accesses, rank.seen_us, slab)
+    }
+
     fn coarse_rank(self) -> u128 {
         self.0 >> u32::BITS
     }
@@ -122,7 +126,7 @@ pub(crate) struct HeapTop {
     pub(crate) partition: Arc<Partition>,
     pub(crate) first: RankedEntry,
     /// Lower bound of the entries in other slabs.
-    pub(crate) next: Option<EvictionRank>,
+    pub(crate) others_bound: Option<EvictionRank>,
 }
 
 impl HeapTop {
@@ -166,8 +170,8 @@ impl LazyHeap {
         self.bounds.push(bound);
     }
 
-    /// True if a slab needs a new bound for an entry last seen at `seen_us`. `oldest_us` is the time of its oldest
-    /// entry before, if it had any.
+    /// True if a slab needs a new bound for an entry last seen at `seen_us`. `oldest_us` is the slab's oldest
+    /// last-seen time before that entry was written, or `None` if the slab had no entries.
     pub(crate) fn needs_bound(&self, oldest_us: Option<u64>, seen_us: u64) -> bool {
         match oldest_us {
             None => true,
@@ -206,11 +210,10 @@ impl LazyHeap {
                     slab,
                     partition: entry.partition,
                     first: entry.first,
-                    next: self.second_rank(),
+                    others_bound: self.second_rank(),
                 });
             }
-            let first = &entry.first;
-            let bound = LowerBound::new(first.rank.accesses, first.rank.seen_us, slab);
+            let bound = LowerBound::of(entry.first.rank, slab);
             if bound.coarse_rank() > key.coarse_rank() {
                 // The slab may not be due for a long time, and a bound takes less memory than an exact key.
                 PeekMut::pop(top);
@@ -218,7 +221,7 @@ impl LazyHeap {
             } else {
                 *top = Reverse(ExactKey::new(&entry));
                 drop(top);
-                self.newest_exact_us = self.newest_exact_us.max(Some(first.rank.seen_us));
+                self.newest_exact_us = self.newest_exact_us.max(Some(entry.first.rank.seen_us));
                 last_read = Some(entry);
             }
         }
@@ -235,7 +238,7 @@ impl LazyHeap {
     /// True if the first item is a lower bound. A bound goes before an exact key with the same coarse rank.
     fn is_bound_first(&self) -> bool {
         match (self.bounds.peek(), self.exact.peek()) {
-            (Some(bound), Some(exact)) => bound.0.coarse_rank() <= exact.0.coarse_rank(),
+            (Some(Reverse(bound)), Some(Reverse(key))) => bound.coarse_rank() <= key.coarse_rank(),
             (bound, _) => bound.is_some(),
         }
     }
@@ -251,14 +254,13 @@ impl LazyHeap {
             self.shrink();
             return None;
         };
-        let first = &entry.first;
-        let new_bound = LowerBound::new(first.rank.accesses, first.rank.seen_us, slab);
+        let new_bound = LowerBound::of(entry.first.rank, slab);
         if new_bound.coarse_rank() > old_bound.coarse_rank() {
             *top = Reverse(new_bound);
             return None;
         }
         PeekMut::pop(top);
-        self.newest_exact_us = self.newest_exact_us.max(Some(first.rank.seen_us));
+        self.newest_exact_us = self.newest_exact_us.max(Some(entry.first.rank.seen_us));
         self.exact.push(Reverse(ExactKey::new(&entry)));
         Some(entry)
     }
@@ -310,7 +312,7 @@ impl LazyHeap {
         let mut bounds = Vec::with_capacity(slabs.len());
         for slab in slabs {
             if let Some(rank) = first_rank(slab) {
-                bounds.push(Reverse(LowerBound::new(rank.accesses, rank.seen_us, slab)));
+                bounds.push(Reverse(LowerBound::of(rank, slab)));
             }
         }
         *self = Self { bounds: bounds.into(), ..Self::default() };
@@ -320,8 +322,8 @@ impl LazyHeap {
 
     /// All slabs in the heap. May contain duplicates.
     pub(crate) fn slabs(&self) -> impl Iterator<Item = u32> + '_ {
-        let exact = self.exact.iter().map(|item| item.0.slab);
-        exact.chain(self.bounds.iter().map(|item| item.0.slab()))
+        let exact = self.exact.iter().map(|Reverse(key)| key.slab);
+        exact.chain(self.bounds.iter().map(|Reverse(bound)| bound.slab()))
     }
 }
 

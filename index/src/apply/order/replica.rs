@@ -49,7 +49,7 @@ struct OrderKeys {
     age: Option<AgeKey>,
     /// Key in the order of eviction at the cap.
     victim: Option<VictimKey>,
-    /// Entry of the key `victim`. Only valid until the next change of the replica.
+    /// The entry from which `victim` was built. It is valid only until the next change of the replica.
     victim_entry: Option<HeapTop>,
 }
 
@@ -138,17 +138,17 @@ impl Index {
         let slot = replica.shared.domain_slot();
         let first_rank = |slab, rank_by| store.next_to_evict(slab, slot, rank_by).map(|first| first.rank);
         let mut becomes_dirty = false;
-        if edit.merged > 0 {
-            replica.by_age.slabs_merged(edit.merged);
+        if edit.merged_slabs > 0 {
+            replica.by_age.slabs_merged(edit.merged_slabs);
             replica.by_age.compact_if_due(|slab| first_rank(slab, RankBy::Age));
         }
-        if replica.by_age.needs_bound(edit.oldest_us, seen_us) {
+        if replica.by_age.needs_bound(edit.prior_oldest_us, seen_us) {
             replica.by_age.push_by_age(edit.slab, seen_us);
             replica.by_age.compact_if_due(|slab| first_rank(slab, RankBy::Age));
             becomes_dirty = replica.may_precede_keys(seen_us);
         }
         // A refresh with a later time can only raise the rank of the slab.
-        let may_lower_rank = edit.added > 0 || edit.newest_us.is_none_or(|newest_us| seen_us <= newest_us);
+        let may_lower_rank = edit.added > 0 || edit.prior_newest_us.is_none_or(|newest_us| seen_us <= newest_us);
         if may_lower_rank && let Some(by_accesses) = &mut replica.by_accesses {
             by_accesses.push_unranked(edit.slab);
             by_accesses.compact_if_due(|slab| first_rank(slab, RankBy::Accesses));
@@ -231,7 +231,7 @@ impl Index {
         let Some(replica) = replicas.get_mut(replica_number) else { return KeyCheck::Outdated };
         let ttl = tenants[replica.shared.domain.tenant.number].ttl;
         if let (Some(key), Some(top)) = (&replica.order_keys.age, &top)
-            && is_current(key, top)
+            && describes(key, top)
         {
             return KeyCheck::Current(top.clone());
         }
@@ -257,12 +257,11 @@ impl Index {
         let Some(replica) = replicas.get_mut(replica_number) else { return KeyCheck::Outdated };
         if let (Some(key), Some(top)) = (&replica.order_keys.victim, &top)
             && key.accesses == top.first.rank.accesses
-            && is_current(&key.age, top)
+            && describes(&key.age, top)
         {
             return KeyCheck::Current(top.clone());
         }
-        let new =
-            top.as_ref().map(|top| VictimKey { accesses: top.first.rank.accesses, age: age_key(&replica.shared, top) });
+        let new = top.as_ref().map(|top| victim_key(&replica.shared, top));
         replica.order_keys.victim_entry = top;
         if let Some(old) = std::mem::replace(&mut replica.order_keys.victim, new) {
             orders.victims.remove(tenant_number, &old);
@@ -289,12 +288,15 @@ impl Index {
     }
 }
 
-/// True if the key matches the entry.
-fn is_current(key: &AgeKey, top: &HeapTop) -> bool {
+fn describes(key: &AgeKey, top: &HeapTop) -> bool {
     key.last_seen_us == top.first.rank.seen_us
         && key.tokens == top.first.rank.tokens
         && Arc::ptr_eq(&key.partition, &top.partition)
         && key.hash == top.first.hash
+}
+
+fn victim_key(replica: &Arc<Replica>, top: &HeapTop) -> VictimKey {
+    VictimKey { accesses: top.first.rank.accesses, age: age_key(replica, top) }
 }
 
 fn age_key(replica: &Arc<Replica>, top: &HeapTop) -> AgeKey {

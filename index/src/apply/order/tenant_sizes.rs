@@ -1,5 +1,5 @@
-//! Finds the largest tenant, from which the cap evicts. If the tenant whose entries [weigh](crate::shares) most has
-//! more than an equal share of the memory, it is the largest. Otherwise the tenant with the most entries is.
+//! Finds the *largest* tenant, from which a full index evicts. This is the [heaviest](crate::shares) tenant if it
+//! exceeds an equal share of the memory, and otherwise the tenant with the most entries.
 //!
 //! Sizes change with almost every report, so the orders are updated only when they are read.
 
@@ -24,7 +24,7 @@ impl LargestTenant {
     }
 }
 
-/// Orders tenants by size. Of two tenants of equal size, the tenant with the smaller name is the larger.
+/// Orders tenants by size. The name that sorts first wins a tie.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct SizeKey {
     size: u128,
@@ -86,7 +86,8 @@ impl TenantSizes {
             return None;
         }
         let heaviest = self.by_weight.order.last()?;
-        let share = u128::from(max_bytes) * u128::from(WEIGHT_PER_BYTE) / self.by_weight.keys.len() as u128;
+        let max_weight = u128::from(max_bytes) * u128::from(WEIGHT_PER_BYTE);
+        let share = max_weight / self.by_weight.keys.len() as u128;
         let above_share = heaviest.size.saturating_sub(share);
         let excess = self.by_weight.lead().map_or(above_share, |lead| lead.min(above_share));
         let Reverse(name) = &heaviest.name;

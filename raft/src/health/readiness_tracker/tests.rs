@@ -23,7 +23,7 @@ fn run(committed: u64, rows: &[Row]) {
             leader_commit,
             is_learner,
             staleness: if leader_commit.is_some() { Duration::ZERO } else { UNKNOWN },
-            peer_staleness: Duration::MAX,
+            peer_staleness: None,
             peers_have_leader: false,
         };
         let verdict = readiness.observe(&observed);
@@ -126,7 +126,7 @@ fn a_stale_node_is_unready_while_a_peer_is_much_fresher() {
             leader_commit: Some(10),
             is_learner: false,
             staleness: Duration::from_secs(own),
-            peer_staleness: Duration::from_secs(peer),
+            peer_staleness: Some(Duration::from_secs(peer)),
             peers_have_leader: true,
         });
         assert_eq!(status.is_none(), expected.is_none(), "at {now} s: {status:?}");
@@ -143,7 +143,7 @@ fn a_restarted_node_waits_for_the_leader_of_its_peers() {
         leader_commit: None,
         is_learner: false,
         staleness: Duration::ZERO,
-        peer_staleness: Duration::ZERO,
+        peer_staleness: Some(Duration::ZERO),
         peers_have_leader: true,
     };
     assert!(text(readiness.observe(&observed)).contains("has not reached this node yet"));

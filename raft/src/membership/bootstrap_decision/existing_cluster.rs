@@ -19,8 +19,7 @@ pub(super) fn join_existing(seen: &Observations<'_>, cluster_id: u128) -> Action
     }
     // The disk is a voter if any peer lists it as one.
     if let Some(entry) = own_member_entries(seen).max_by_key(|member| member.voter) {
-        let initial_members = seen.disk.promise.clone().filter(|promise| promise.cluster_id() == cluster_id);
-        return Action::Adopt { cluster_id, initial_members, voter: entry.voter };
+        return Action::Adopt { cluster_id, initial_members: seen.disk.promise_for(cluster_id), voter: entry.voter };
     }
     match &seen.disk.promise {
         None => ask_to_join(seen, cluster_id),
@@ -41,17 +40,17 @@ pub(super) fn join_existing(seen: &Observations<'_>, cluster_id: u128) -> Action
 /// Next action of a node whose peers belong to different clusters, as after a recovery that several disks have
 /// survived. The node joins a cluster once the answers prove that all other clusters have lost their quorum.
 pub(super) fn join_one_of_several(seen: &Observations<'_>) -> Action {
-    let mut live_answers = seen.answers.clone();
+    let mut remaining_answers = seen.answers.clone();
     for answer in seen.answered() {
         if let PeerState::Member { cluster_id, members, .. } = &answer.state
             && lost_quorum(seen, *cluster_id, members).is_some()
         {
-            live_answers.remove(&answer.name);
+            remaining_answers.remove(&answer.name);
         }
     }
-    let remaining = Observations { answers: &live_answers, ..*seen };
-    let live_clusters: Vec<u128> = remaining.clusters().into_keys().collect();
-    if let [cluster_id] = live_clusters[..]
+    let remaining = Observations { answers: &remaining_answers, ..*seen };
+    let remaining_clusters: Vec<u128> = remaining.clusters().into_keys().collect();
+    if let [cluster_id] = remaining_clusters[..]
         && seen.disk.promise.is_none()
     {
         return join_existing(&remaining, cluster_id);

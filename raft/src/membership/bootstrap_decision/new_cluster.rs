@@ -76,7 +76,7 @@ fn bootstrap_with_peers(seen: &Observations<'_>, fresh_cluster_id: u128) -> Acti
 /// Next action of a node whose disk holds a promise. The node drops the promise if a founder has lost its disk, and
 /// adopts the cluster if all disks hold the promise. Until then, the coordinator repeats its proposal.
 fn continue_with_promise(seen: &Observations<'_>, held: &Promise) -> Action {
-    if !held.names().eq(seen.identity.peer_names.iter().map(String::as_str)) {
+    if !held.has_names(&seen.identity.peer_names) {
         return Action::Stop {
             reason: format!(
                 "this disk has promised to found {held}, but --peers is now {}; start it with the names of the promise \
@@ -107,8 +107,8 @@ fn continue_with_promise(seen: &Observations<'_>, held: &Promise) -> Action {
     if may_create && !to.is_empty() && coordinator(seen) == Some(&seen.identity.name) {
         return Action::Propose { promise: held.clone(), to };
     }
-    let names: Vec<&str> = without_promise.iter().map(|answer| answer.name.as_str()).collect();
-    let waiting_for = unanswered.unwrap_or_else(|| names.join(", "));
+    let yet_to_promise: Vec<&str> = without_promise.iter().map(|answer| answer.name.as_str()).collect();
+    let waiting_for = unanswered.unwrap_or_else(|| yet_to_promise.join(", "));
     Action::Wait { reason: format!("this node has promised to found {held}; waiting for {waiting_for}") }
 }
 

@@ -145,11 +145,11 @@ impl World<'_> {
     /// The action of the coordinator when it holds no promise and all nodes have answered.
     fn propose(&self, disks: [u64; 3]) -> String {
         let mut promise = Promise { cluster: FRESH_CLUSTER, disks };
-        for held in self.others.into_iter().filter_map(|(_, word)| promise_of(word)) {
-            if held.disks != disks {
+        for peer_promise in self.others.into_iter().filter_map(|(_, word)| promise_of(word)) {
+            if peer_promise.disks != disks {
                 return "wait".into();
             }
-            promise = held;
+            promise = peer_promise;
         }
         format_proposal(promise, &self.founders_to_ask(promise))
     }
@@ -160,6 +160,7 @@ impl World<'_> {
         founders.filter(|&(_, word)| promise_of(word) != Some(promise)).map(|(node, _)| NAMES[node]).collect()
     }
 
+    /// Returns the members that a peer lists in its answer, with the disk ids of `cases.txt`.
     fn member_list(&self, (node, word): Answer<'_>) -> Vec<Member> {
         let voter = |name: &'static str, disk: u64| Member { name, disk, is_voter: true };
         match word {

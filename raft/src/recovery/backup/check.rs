@@ -4,7 +4,7 @@ use crate::entry_codec::{self, FEATURE_MAX};
 use crate::member::Member;
 use crate::recovery::backup::error::{ContentError, RestoreError, RowCounts, VerifyError};
 use crate::state::snapshot_codec::decode_record;
-use crate::types::{member_from_wire, members_to_wire};
+use crate::types::members_of;
 use prefixd_index::snapshot::StatsRow;
 use prefixd_index::{RecordDigest, SnapshotRecord};
 use prefixd_storage::{BackupEnd, BackupHeader, BackupReader};
@@ -74,9 +74,8 @@ pub(super) fn verify_records(
     compare_with_header(tally.digest.finish(), tally.rows, &header).map_err(|error| error.in_file(path))?;
     let (_, membership) = entry_codec::decode_members(&header.membership)
         .map_err(|error| ContentError::InvalidMembers(error).in_file(path))?;
-    let members = members_to_wire(&membership);
     Ok(Contents {
-        members: members.into_iter().map(member_from_wire).collect(),
+        members: members_of(&membership),
         end: reader.end().ok_or_else(|| ContentError::NoEnd.in_file(path))?,
         header,
         policies: tally.policies,

@@ -6,7 +6,7 @@ use crate::finding_codes as codes;
 use crate::recovery::backup::check::{check_feature_level, verify_records};
 use crate::recovery::backup::error::RestoreError;
 use crate::recovery::backup::expiry::Expiry;
-use crate::recovery::backup::take::{MAX_STALL, SPARE_BYTES, internal, unlinked_file};
+use crate::recovery::backup::take::{MAX_STALL, headroom_bytes, internal, unlinked_file};
 use crate::state::snapshot_codec::decode_record;
 use crate::write::path::WritePath;
 use futures::stream::{BoxStream, StreamExt};
@@ -24,6 +24,7 @@ use prefixd_storage::{BackupHeader, BackupReader, disk_free_bytes};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufReader, Seek, SeekFrom, Write};
+use std::num::NonZeroU64;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -158,8 +159,8 @@ struct BackupSummary {
     expiry: Expiry,
     templates: BTreeMap<TemplateId, String>,
     overrides: EngineOverrides,
-    /// Memory limit of the index in the backup's cluster; 0 for none.
-    max_bytes: u64,
+    /// Memory limit of the index in the backup's cluster.
+    max_bytes: Option<NonZeroU64>,
     /// Total size of the hashes of all entries.
     hash_bytes: u64,
 }
@@ -168,7 +169,7 @@ impl BackupSummary {
     fn push(&mut self, record: SnapshotRecord) {
         self.expiry.push(&record);
         match record {
-            SnapshotRecord::Header(header) => self.max_bytes = header.meta.max_bytes,
+            SnapshotRecord::Header(header) => self.max_bytes = NonZeroU64::new(header.meta.max_bytes),
             SnapshotRecord::Templates(rows) => self.templates.extend(rows.into_iter().map(|row| (row.id, row.text))),
             SnapshotRecord::EngineOverrides(overrides) => self.overrides = overrides,
             SnapshotRecord::Entries(page) => {
@@ -241,7 +242,7 @@ impl Restore {
         let mut is_confirmed = false;
         let mut is_header_checked = false;
         while let Some(part) = self.next_part(&mut upload)? {
-            if disk_free_bytes(dir)? < self.context.disk_space.reserve_bytes().saturating_add(SPARE_BYTES) {
+            if disk_free_bytes(dir)? < headroom_bytes(&self.context) {
                 let why = format!("the backup is too large for the free space in {}", dir.display());
                 return Err(note_unchanged(Status::failed_precondition(why)));
             }
@@ -290,7 +291,7 @@ impl Restore {
         let max_bytes = meta.max_bytes;
         let min_bytes = backup.min_index_bytes(header, entries);
         // The estimate doesn't apply if the same entries have already fitted under an equal or lower limit.
-        let has_fitted_before = backup.max_bytes > 0 && backup.max_bytes <= max_bytes;
+        let has_fitted_before = backup.max_bytes.is_some_and(|limit| limit.get() <= max_bytes);
         if max_bytes > 0 && min_bytes > max_bytes && !has_fitted_before {
             return Err(PreconditionError::TooLittleMemory { min_bytes, max_bytes });
         }
@@ -331,29 +332,14 @@ impl Restore {
         let mut number = 1;
         let mut reader = read_from_start(file).map_err(internal)?;
         while let Some(bytes) = reader.next_record().map_err(internal)? {
-            let action = match decode_record(bytes).map_err(internal)? {
-                SnapshotRecord::Engines(mut rows) => {
-                    rows.retain(|(engine, _)| !backup.expiry.is_too_old_for(&engine.registration.id.tenant));
-                    RestoreAction::Engines(rows)
+            let record = decode_record(bytes).map_err(internal)?;
+            if let SnapshotRecord::Entries(page) = &record {
+                if !has_unexpired_entries {
+                    continue;
                 }
-                SnapshotRecord::Stats(rows) => RestoreAction::Stats(rows),
-                SnapshotRecord::Entries(page) if has_unexpired_entries => {
-                    self.progress.send_modify(|progress| progress.processed_entries += page.hashes.len() as u64);
-                    RestoreAction::Entries(page)
-                }
-                // All entries have expired.
-                SnapshotRecord::Entries(_) => continue,
-                // Already proposed as settings.
-                SnapshotRecord::Policies(_)
-                | SnapshotRecord::Quotas(_)
-                | SnapshotRecord::Templates(_)
-                | SnapshotRecord::EngineOverrides(_) => continue,
-                // The running cluster keeps its own.
-                SnapshotRecord::Header(_)
-                | SnapshotRecord::Sessions(_)
-                | SnapshotRecord::EntryWeights(_)
-                | SnapshotRecord::Restore(_) => continue,
-            };
+                self.progress.send_modify(|progress| progress.processed_entries += page.hashes.len() as u64);
+            }
+            let Some(action) = restore_action(record, &backup.expiry) else { continue };
             self.propose_step(RestoreStep { id, number, action })?;
             number += 1;
         }
@@ -389,6 +375,28 @@ impl Restore {
             self.propose(Command::SetEngineOverrides(EngineOverrides { revision: current.revision + 1, rows }))?;
         }
         Ok(())
+    }
+}
+
+/// Returns the action that restores a record, or `None` if the record needs no step of its own.
+fn restore_action(record: SnapshotRecord, expiry: &Expiry) -> Option<RestoreAction> {
+    match record {
+        SnapshotRecord::Engines(mut rows) => {
+            rows.retain(|(engine, _)| !expiry.is_too_old_for(&engine.registration.id.tenant));
+            Some(RestoreAction::Engines(rows))
+        }
+        SnapshotRecord::Stats(rows) => Some(RestoreAction::Stats(rows)),
+        SnapshotRecord::Entries(page) => Some(RestoreAction::Entries(page)),
+        // `Restore::propose_settings` restores these records.
+        SnapshotRecord::Policies(_)
+        | SnapshotRecord::Quotas(_)
+        | SnapshotRecord::Templates(_)
+        | SnapshotRecord::EngineOverrides(_) => None,
+        // The running cluster keeps this part of its state.
+        SnapshotRecord::Header(_)
+        | SnapshotRecord::Sessions(_)
+        | SnapshotRecord::EntryWeights(_)
+        | SnapshotRecord::Restore(_) => None,
     }
 }
 

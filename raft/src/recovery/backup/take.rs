@@ -39,7 +39,7 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The download or upload of a backup fails if it makes no progress for this long.
 pub(super) const MAX_STALL: Duration = Duration::from_secs(60);
 /// Disk space that a spool must leave free, in addition to the node's reserve.
-pub(super) const SPARE_BYTES: u64 = 64 << 20;
+const SPARE_BYTES: u64 = 64 << 20;
 /// Upper estimate of the size of an entry in the file.
 const ENTRY_BYTES: u64 = 40;
 /// Name of the temporary file until it is unlinked.
@@ -116,7 +116,7 @@ fn backup_header(source: &Source<'_>, point: &SnapshotPoint) -> Result<BackupHea
     })
 }
 
-/// Writes the spool, with up to [`MAX_ATTEMPTS`] attempts, and sends it.
+/// Writes the spool, and sends it.
 async fn spool_and_send(context: &Context, sender: &PartSender) -> Result<(), Status> {
     let cluster_id = context.raft().map(|(me, _)| me.cluster_id).ok_or_else(|| {
         Status::failed_precondition(format!(
@@ -127,21 +127,24 @@ async fn spool_and_send(context: &Context, sender: &PartSender) -> Result<(), St
     check_disk_space(context)?;
     let path = context.config.data_dir.join(SPOOL_NAME);
     let source = Source { state: &context.state, cluster_id, node_name: &context.config.node_name, spool_path: &path };
-    let mut preimage_limit = context.config.limits.snapshot_preimage_entries;
+    let (file, point) = spool_with_retries(&source, context.config.limits.snapshot_preimage_entries, sender).await?;
+    tracing::info!(index = point.at.map(|pos| pos.index), entries = point.totals.entries, "a backup is sent");
+    let sender = sender.clone();
+    let sent = tokio::task::spawn_blocking(move || send_file(file, &sender)).await;
+    sent.map_err(internal)?.map_err(|error| error.to_status(&path))
+}
+
+/// Makes up to [`MAX_ATTEMPTS`] attempts to write a spool. Returns it with the point at which its snapshot was begun.
+async fn spool_with_retries(
+    source: &Source<'_>,
+    mut preimage_limit: usize,
+    sender: &PartSender,
+) -> Result<(File, SnapshotPoint), Status> {
     let max_preimage_limit = preimage_limit.saturating_mul(1 << MAX_DOUBLINGS);
     for _ in 0..MAX_ATTEMPTS {
-        let point = begin_when_idle(&context.state, preimage_limit, sender).await?;
-        match spool(&source, &point, sender).await? {
-            SpoolResult::Complete(file) => {
-                tracing::info!(
-                    index = point.at.map(|pos| pos.index),
-                    entries = point.totals.entries,
-                    "a backup is sent"
-                );
-                let sender = sender.clone();
-                let sent = tokio::task::spawn_blocking(move || send_file(file, &sender)).await;
-                return sent.map_err(internal)?.map_err(|error| error.to_status(&path));
-            }
+        let point = begin_when_idle(source.state, preimage_limit, sender).await?;
+        match spool(source, &point, sender).await? {
+            SpoolResult::Complete(file) => return Ok((file, point)),
             SpoolResult::TooManyChanges => preimage_limit = preimage_limit.saturating_mul(2).min(max_preimage_limit),
             SpoolResult::Preempted => {}
         }
@@ -196,11 +199,15 @@ async fn begin_when_idle(
     Err(Status::unavailable(format!("a snapshot was being written for {MAX_IDLE_WAIT:?}; try again")))
 }
 
+/// Total disk space that the temporary file of a backup or a restore must leave free.
+pub(super) fn headroom_bytes(context: &Context) -> u64 {
+    context.disk_space.reserve_bytes().saturating_add(SPARE_BYTES)
+}
+
 fn check_disk_space(context: &Context) -> Result<(), Status> {
     let dir = &context.config.data_dir;
-    let headroom_bytes = context.disk_space.reserve_bytes().saturating_add(SPARE_BYTES);
     let spool_bytes = context.state.published.summary().totals.entries.saturating_mul(ENTRY_BYTES);
-    let needed = spool_bytes.saturating_add(headroom_bytes);
+    let needed = spool_bytes.saturating_add(headroom_bytes(context));
     match disk_free_bytes(dir) {
         Ok(free) if free < needed => Err(Status::resource_exhausted(format!(
             "{} has {free} bytes free, but the backup needs {needed} of temporary space: take the backup from \

@@ -113,7 +113,7 @@ async fn retries_keep_their_sequence_number_and_order() {
     let numbers: Vec<u64> = seen.iter().map(|(_, sequence, _)| *sequence).collect();
     assert_eq!(numbers, [1, 1, 1, 2]);
     assert!(seen.iter().all(|(session, _, _)| *session == seen[0].0));
-    assert_eq!(queues.waiting_bytes(), 0);
+    assert_eq!(queues.pending_bytes(), 0);
 }
 
 #[tokio::test]
@@ -144,7 +144,7 @@ async fn rejects_submissions_when_full() {
     for submitted in taken {
         assert_eq!(submitted.await.ok(), Some(1));
     }
-    assert_eq!(queues.waiting_bytes(), 0);
+    assert_eq!(queues.pending_bytes(), 0);
     assert_eq!(submit(&queues, vec![delta("r")]).await.ok(), Some(1));
     let too_large = submit(&queues, vec![delta("r"); 4]).await;
     assert!(
@@ -180,7 +180,7 @@ async fn removals_share_a_batch_until_somebody_waits_for_them() {
     submit_early(&queues).unwrap();
     queues.drained().await;
     assert_eq!(sizes(&script), [6, 1, 1]);
-    assert_eq!(queues.waiting_bytes(), 0);
+    assert_eq!(queues.pending_bytes(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -239,7 +239,7 @@ async fn an_attempt_counts_against_the_limits_after_its_caller_has_given_up() {
     let queues = start(&Arc::new(Script { gate: Some(gate), ..Script::default() }));
     assert!(tokio::time::timeout(Duration::from_secs(1), submit(&queues, vec![delta("r")])).await.is_err());
     assert!(tokio::time::timeout(Duration::from_secs(1), queues.drained()).await.is_err());
-    assert_eq!(queues.waiting_bytes(), estimated_bytes(&delta("r")));
+    assert_eq!(queues.pending_bytes(), estimated_bytes(&delta("r")));
 }
 
 #[tokio::test(start_paused = true)]

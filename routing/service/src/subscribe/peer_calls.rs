@@ -38,7 +38,7 @@ impl PeerCalls {
         spawn_blocking(move || std::fs::create_dir(created));
         let calls = Arc::new(Self { node, router, dir, max_bytes });
         let weak = Arc::downgrade(&calls);
-        calls.node.add_responder(move |message| {
+        calls.node.add_call_handler(move |message| {
             let Kind::FetchBlocks(request) = Call::decode(message).ok()?.kind? else { return None };
             Some(weak.upgrade()?.answer(request))
         });

@@ -122,8 +122,8 @@ impl IntoResponse for ErrorResponse {
 }
 
 impl InternalState {
-    /// Checks the token of a call and counts the result. Returns the name of the caller; `None` if no token is
-    /// required.
+    /// Checks the token of a call and counts the result. Returns the name of the caller. If no tokens are configured,
+    /// applies the [`same_site`] check instead, and returns `None`.
     async fn authorize(&self, headers: &HeaderMap, path: InternalPath) -> Result<Option<String>, ErrorResponse> {
         let audience = match path {
             InternalPath::Policy => Audience::Policy,
@@ -139,16 +139,7 @@ impl InternalState {
         let header = headers.get(AUTHORIZATION).map(|value| value.as_bytes());
         let result = self.tokens.authorize(audience, header).await;
         self.metrics.auth.count(path, &result);
-        result.map(Some).map_err(|error| match error {
-            AuthError::Unauthenticated => {
-                ErrorResponse::new(StatusCode::UNAUTHORIZED, "a valid bearer token is required")
-            }
-            AuthError::Forbidden => ErrorResponse::new(StatusCode::FORBIDDEN, "this token is not valid for this path"),
-            AuthError::Unavailable(reason) => {
-                tracing::warn!(%reason, "token review failed");
-                unavailable("the token reviewer is unavailable")
-            }
-        })
+        result.map(Some).map_err(refuse_token)
     }
 
     fn node(&self) -> Result<&Node, ErrorResponse> {
@@ -313,6 +304,17 @@ async fn read_limited(request: Request<Body>, limit: usize) -> Result<Vec<u8>, E
         return Err(ErrorResponse::new(StatusCode::PAYLOAD_TOO_LARGE, reason));
     }
     Ok(body)
+}
+
+fn refuse_token(error: AuthError) -> ErrorResponse {
+    match error {
+        AuthError::Unauthenticated => ErrorResponse::new(StatusCode::UNAUTHORIZED, "a valid bearer token is required"),
+        AuthError::Forbidden => ErrorResponse::new(StatusCode::FORBIDDEN, "this token is not valid for this path"),
+        AuthError::Unavailable(reason) => {
+            tracing::warn!(%reason, "token review failed");
+            unavailable("the token reviewer is unavailable")
+        }
+    }
 }
 
 fn bad_request(error: impl ToString) -> ErrorResponse {

@@ -77,7 +77,7 @@ pub(crate) async fn take_over_or_bind(config: &Config) -> anyhow::Result<StartRe
 
 /// Retries whenever the predecessor disconnects, which it does when it exits. Binds the ports once it has gone.
 async fn retry_take_over_or_bind(config: &Config) -> anyhow::Result<StartResources> {
-    while let Some(channel) = connect(config).await {
+    while let Some(channel) = connect_to_predecessor(config).await {
         match take_over(config, channel).await {
             Err(error) if is_disconnect(&error) => tokio::time::sleep(RETRY_DELAY).await,
             result => return result.with_context(|| in_use_message(config)),
@@ -87,7 +87,7 @@ async fn retry_take_over_or_bind(config: &Config) -> anyhow::Result<StartResourc
     Ok(StartResources { listeners, sockets, predecessor: None, live_state: None })
 }
 
-/// Needs a downcast, because [`take_over`] also fails with start-up errors that are only printed.
+/// True if [`take_over`] failed because the predecessor closed the channel. Its other errors are only printed.
 fn is_disconnect(error: &anyhow::Error) -> bool {
     error.downcast_ref().is_some_and(HandoverError::is_disconnect)
 }
@@ -99,7 +99,7 @@ fn in_use_message(config: &Config) -> String {
 
 /// Connects to the process that uses the data directory, if there is one. Any failure counts as no process: if one
 /// runs after all, its lock still protects the directory.
-async fn connect(config: &Config) -> Option<Channel> {
+async fn connect_to_predecessor(config: &Config) -> Option<Channel> {
     let address = channel::address(&config.settings.data_dir).await.ok()?;
     let socket = UnixSeqpacket::connect(address).await.ok()?;
     Channel::new(socket).inspect_err(|error| tracing::warn!(%error, "can't take over from a running process")).ok()

@@ -69,14 +69,7 @@ impl SuccessorListener {
     ) -> Successor {
         let Self::Open(listener) = self else { return std::future::pending().await };
         loop {
-            let attempt = async {
-                let socket = listener.accept().await?;
-                // Read only now, because a stopping node closes some ports while this future waits.
-                let sockets = sockets.borrow().clone();
-                let offering = offer(socket, config, node, extension, sockets);
-                tokio::time::timeout(OFFER_TIMEOUT, offering).await.map_err(io::Error::from)?
-            };
-            match attempt.await {
+            match offer_to_next_process(listener, config, node, extension, sockets).await {
                 Ok(successor) => {
                     *self = Self::Closed;
                     return successor;
@@ -96,6 +89,21 @@ impl SuccessorListener {
     }
 }
 
+/// Waits until a process connects, and gives it [`OFFER_TIMEOUT`] to accept the offer.
+async fn offer_to_next_process(
+    listener: &mut UnixSeqpacketListener,
+    config: &Config,
+    node: &Node,
+    extension: Option<&dyn Extension>,
+    sockets: &RefCell<Sockets>,
+) -> Result<Successor, HandoverError> {
+    let socket = listener.accept().await?;
+    // Read only now, because a stopping node closes some ports during the wait.
+    let sockets = sockets.borrow().clone();
+    let offering = offer(socket, config, node, extension, sockets);
+    tokio::time::timeout(OFFER_TIMEOUT, offering).await.map_err(io::Error::from)?
+}
+
 /// Sends the offer to a process that has connected, and waits until that process asks for the data directory.
 async fn offer(
     socket: UnixSeqpacket,
@@ -111,9 +119,9 @@ async fn offer(
         channel.send(&Message::Refused { reason: reason.to_owned() }, &[]).await?;
         return Err(HandoverError::Refused { reason: reason.to_owned() });
     }
-    let (live_state_socket, reader) = UnixStream::pair()?;
+    let (live_state_socket, successor_end) = UnixStream::pair()?;
     let ports = sockets.ports().cloned().collect();
-    let fds: Vec<_> = sockets.fds().chain([reader.as_fd()]).collect();
+    let fds: Vec<_> = sockets.fds().chain([successor_end.as_fd()]).collect();
     let short_names = status.models.into_iter().filter(|name| name.len() <= MAX_MODEL_NAME_BYTES);
     let models = short_names.take(MAX_MODELS).collect();
     let has_tokens = config.settings.tenant_token_file.is_some();
@@ -210,6 +218,7 @@ mod tests {
         let frames = stream::repeat("update".into()).take(500).chain(stream::pending());
         LiveStateWriter::spawn(writer, frames.boxed()).finish().await;
         let received = channel::read_frames(reader.into_std().unwrap().into()).unwrap();
-        assert_eq!(tokio::time::timeout(OFFER_TIMEOUT, received.count()).await, Ok(500));
+        let count = tokio::time::timeout(Duration::from_secs(10), received.count()).await;
+        assert_eq!(count, Ok(500));
     }
 }

@@ -30,7 +30,7 @@ fn filled(records: &[LogRecord]) -> Database {
 }
 
 fn all(database: &Database) -> Result<Vec<LogRecord>, (u64, RecordDefect)> {
-    let mut reader = RecordReader::new(&database.begin_read().unwrap(), 0, u64::MAX).unwrap();
+    let mut reader = RecordReader::new(&database.begin_read().unwrap(), 0..=u64::MAX).unwrap();
     let (mut records, mut body) = (Vec::new(), Vec::new());
     loop {
         match reader.next(&mut body) {
@@ -67,7 +67,7 @@ proptest! {
     #![proptest_config(prefixd_test_seeds::proptest_config(2_000))]
     #[test]
     fn splits_values_with_few_unused_bytes(bytes in prop_oneof![1usize..20_000, 1usize..70 << 20]) {
-        let lengths: Vec<usize> = piece_lengths(bytes).collect();
+        let lengths: Vec<usize> = part_lengths(bytes).collect();
         prop_assert_eq!(lengths.iter().sum::<usize>(), bytes);
         prop_assert!(lengths.len() <= 6 && lengths.iter().all(|length| *length > 0), "{:?}", lengths);
         let pages = |length: &usize| (length + PAGE_OVERHEAD_BYTES).next_power_of_two().max(PAGE_BYTES);
@@ -80,10 +80,10 @@ proptest! {
 #[test]
 fn does_not_split_small_values() {
     for bytes in [20, 4_000, 4_064, 6_200, 8_160] {
-        assert_eq!(piece_lengths(bytes).collect::<Vec<_>>(), [bytes]);
+        assert_eq!(part_lengths(bytes).collect::<Vec<_>>(), [bytes]);
     }
-    assert_eq!(piece_lengths(4_116).collect::<Vec<_>>(), [4_064, 52]);
-    assert_eq!(piece_lengths(9020).collect::<Vec<_>>(), [8160, 860]);
+    assert_eq!(part_lengths(4_116).collect::<Vec<_>>(), [4_064, 52]);
+    assert_eq!(part_lengths(9020).collect::<Vec<_>>(), [8160, 860]);
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn reads_records_of_all_sizes() {
     let database = filled(&records);
     assert_eq!(all(&database).unwrap(), records);
     assert!(part_keys(&database).contains(&(11, 1)));
-    let mut reader = RecordReader::new(&database.begin_read().unwrap(), 11, 12).unwrap();
+    let mut reader = RecordReader::new(&database.begin_read().unwrap(), 11..=12).unwrap();
     let mut body = Vec::new();
     for record in &records[6..8] {
         assert_eq!(reader.next(&mut body).unwrap(), Some(record.pos));
@@ -103,16 +103,16 @@ fn reads_records_of_all_sizes() {
 }
 
 #[test]
-fn detects_flipped_bits_and_truncation_in_every_piece() {
+fn detects_flipped_bits_and_truncation_in_every_part() {
     let records = [record(8, 9_000), record(9, 6)];
     for (number, bytes) in [(0, 8160), (1, 860)] {
         for at in (0..bytes).step_by(if number == 0 { 97 } else { 13 }).chain(0..20) {
             let database = filled(&records);
             tamper(&database, 8, number, |value| value[at] ^= 0x40);
-            assert!(matches!(all(&database), Err((8, _))), "piece {number}, byte {at}");
+            assert!(matches!(all(&database), Err((8, _))), "part {number}, byte {at}");
             let database = filled(&records);
             tamper(&database, 8, number, |value| value.truncate(at));
-            assert!(matches!(all(&database), Err((8, _))), "piece {number} truncated to {at}");
+            assert!(matches!(all(&database), Err((8, _))), "part {number} truncated to {at}");
         }
     }
 }

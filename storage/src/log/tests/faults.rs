@@ -203,15 +203,15 @@ fn the_fatal_callback_can_open_the_store_again() {
 }
 
 #[test]
-fn unconfirmed_records_of_a_failed_store_can_be_appended_again() {
+fn pending_records_of_a_failed_store_can_be_appended_again() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path());
     let (store, fault, _) = open_faulty(dir.path(), Operation::Write(LogFile::Store), Errno::NOSPC);
     append(&store, records(1, 0..5)).unwrap();
-    assert!(store.unconfirmed_records().is_empty());
+    assert!(store.pending_records().is_empty());
     fault.countdown.store(1, Ordering::SeqCst);
     assert!(append(&store, records(1, 5..9)).is_err());
-    let unsaved = store.unconfirmed_records();
+    let unsaved = store.pending_records();
     assert_eq!(unsaved, records(1, 5..9));
     let next = open(dir.path());
     assert_eq!(all(&next), records(1, 0..5));

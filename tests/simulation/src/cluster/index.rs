@@ -92,7 +92,7 @@ impl SharedIndex {
         registration.info.is_from_node = true;
         let id = registration.id.clone();
         self.commit(Command::RegisterEngine(Box::new(registration))).await;
-        let (epoch, _) = self.view.epoch_and_cluster_id(&id).expect("the engine is registered");
+        let epoch = self.view.epoch_and_cluster_id(&id).expect("the engine is registered").epoch;
 
         let session = environment::random();
         let mut blocks = CachedBlocks {

@@ -4,9 +4,8 @@ use crate::simulation;
 use futures::StreamExt;
 use futures::channel::mpsc;
 use prefixd_net::BoxError;
-use prefixd_net::links::{Frames, Links, Transport};
+use prefixd_net::links::{Frames, Links, Members, Transport};
 use prefixd_routing::router::Router;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -25,9 +24,9 @@ pub(super) struct Connections {
 }
 
 impl Transport for Connections {
-    fn members(&self) -> Option<(u64, BTreeMap<u64, String>)> {
+    fn members(&self) -> Option<Members> {
         let others = (0..self.members.len()).filter(|id| *id != self.own);
-        Some((self.own as u64, others.map(|id| (id as u64, format!("n{id}"))).collect()))
+        Some(Members { own_id: self.own as u64, peers: others.map(|id| (id as u64, format!("n{id}"))).collect() })
     }
 
     async fn subscribe(&self, member: u64, requests: Frames) -> Result<Frames, BoxError> {

@@ -190,7 +190,7 @@ fn key(token: &str) -> Key {
         name: token.into(),
         client: ClientId::of_token(token),
         tenants: [(Right::Infer, [index::TENANT.into()].into())].into(),
-        weight: token.parse().unwrap_or(1),
+        weight: std::num::NonZeroU16::new(token.parse().unwrap_or(1)),
         has_rivals: true,
         ..Key::default()
     }

@@ -4,7 +4,6 @@
 use crate::membership::admin_changes::{ChangeDone, ChangeError, ChangeRequest};
 use crate::membership::member_list::list_members;
 use crate::membership::no_leader::no_leader_message;
-use crate::membership::raft_metrics::is_changing;
 use crate::membership::state::MembershipState;
 use crate::transport::channels::Purpose;
 use crate::types::TypeConfig;
@@ -23,6 +22,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const PROPOSE_TIMEOUTS_PER_CHANGE: u32 = 3;
 /// Longest time that is reserved for the response to reach the caller.
 const MAX_RESPONSE_MARGIN: Duration = Duration::from_millis(500);
+/// Ends the message of a change with an unknown outcome, whose status code is the same as that of a busy leader.
+const UNKNOWN_OUTCOME_ADVICE: &str = "`prefixd ctl member list` shows the result";
 
 /// The leader as seen from this node.
 pub(super) enum Leader {
@@ -54,6 +55,21 @@ struct History {
     may_have_taken_effect: bool,
     /// The first leader to which the request was forwarded.
     first_leader: Option<u64>,
+}
+
+impl History {
+    /// Records a retryable failure of a forwarded request.
+    fn record_forwarding_failure(&mut self, status: &Status) {
+        // `Aborted` is an answer of the leader. With the other codes, the answer may have been lost.
+        self.may_have_taken_effect |=
+            status.code() != Code::Aborted || status.message().ends_with(UNKNOWN_OUTCOME_ADVICE);
+    }
+
+    /// True if an earlier attempt explains the rejection of a removal. A leader answers `NotFound` only from a
+    /// committed membership, so this node's own membership, which may lag, is irrelevant.
+    fn implies_removal(&self, rejection: &Status) -> bool {
+        self.may_have_taken_effect && rejection.code() == Code::NotFound
+    }
 }
 
 impl MembershipState {
@@ -98,7 +114,7 @@ impl MembershipState {
             }
             Err(ChangeError::UnknownOutcome(error)) => {
                 history.may_have_taken_effect = true;
-                Attempt::Retry(Status::aborted(format!("{error}; `prefixd ctl member list` shows the result")))
+                Attempt::Retry(Status::aborted(format!("{error}; {UNKNOWN_OUTCOME_ADVICE}")))
             }
             // This node has just resigned, and the forwarding peer looks for the next leader.
             Err(ChangeError::NotLeader) if origin == Origin::Peer => Attempt::GiveUp(self.not_leader_error()),
@@ -125,8 +141,7 @@ impl MembershipState {
         match answer {
             Ok(response) => Attempt::Done(response),
             Err(status) if is_retryable(&status) => {
-                // `Aborted` is an answer of the leader. With the other codes, the answer may have been lost.
-                history.may_have_taken_effect |= status.code() != Code::Aborted;
+                history.record_forwarding_failure(&status);
                 Attempt::Retry(forwarding_error(&addr, status))
             }
             Err(status) => Attempt::GiveUp(forwarding_error(&addr, status)),
@@ -141,8 +156,7 @@ impl MembershipState {
         rejection: &Status,
     ) -> Option<wire::ChangeResponse> {
         let ChangeRequest::Remove(member) = request else { return None };
-        let is_uncommitted = self.context.metrics().is_some_and(|metrics| is_changing(&metrics));
-        if !history.may_have_taken_effect || rejection.code() != Code::NotFound || is_uncommitted {
+        if !history.implies_removal(rejection) {
             return None;
         }
         let message = format!("{member} is no longer a member");
@@ -322,6 +336,20 @@ mod tests {
             (ms(10_000), Some(ms(0)), ms(0)),
         ] {
             assert_eq!(time_limit(propose, timeout), expected, "{propose:?} {timeout:?}");
+        }
+    }
+
+    #[test]
+    fn a_missing_member_counts_as_removed_only_after_an_unknown_outcome() {
+        for (failure, expected) in [
+            (Status::unavailable("no answer"), true),
+            (Status::aborted("not committed in time; `prefixd ctl member list` shows the result"), true),
+            (Status::aborted("another membership change is in progress; run this again"), false),
+        ] {
+            let mut history = History::default();
+            history.record_forwarding_failure(&failure);
+            assert_eq!(history.implies_removal(&Status::not_found("no member")), expected, "{failure}");
+            assert!(!history.implies_removal(&Status::failed_precondition("no quorum")), "{failure}");
         }
     }
 }

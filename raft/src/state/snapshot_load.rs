@@ -42,7 +42,7 @@ impl LoadedSnapshot {
 /// covers the purged part of the log. Without a `log`, the caller must check that coverage later. Blocking.
 ///
 /// # Errors
-/// An invalid snapshot can't be set aside.
+/// A snapshot can't be read for a reason other than damage, or an invalid snapshot can't be set aside.
 pub(crate) fn load_snapshot(
     identity: &Identity,
     log: Option<&RedbLog>,
@@ -56,7 +56,13 @@ pub(crate) fn load_snapshot(
         let state = match load_state(&SnapshotFile(generation.clone()), hash_seed) {
             Ok(state) => state,
             Err(error) => {
-                set_aside_count += snapshot_codec::set_aside(snapshots, &generation, &error.to_string())?;
+                let reason = error.to_string();
+                if let Ok(cause) = error.downcast::<SnapshotError>()
+                    && !cause.is_damage()
+                {
+                    return Err(cause);
+                }
+                set_aside_count += snapshot_codec::set_aside(snapshots, &generation, &reason)?;
                 continue;
             }
         };

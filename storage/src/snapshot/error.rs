@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use rustix::io::Errno;
+
 use crate::codec::{ChecksumMismatch, CodecError};
 use crate::failure::{FailureKind, kind_of};
 
@@ -76,15 +78,16 @@ pub enum SnapshotError {
 impl SnapshotError {
     /// Returns true if the content on disk is damaged or unreadable, so that the snapshot should be set aside.
     ///
-    /// sled has no single error for damage and may even panic, so all its failures count, except for a full disk. A
-    /// manifest of a later release counts too; `SnapshotStore::find_later_format` detects that case beforehand.
+    /// sled has no single error for damage and may even panic, so all its failures count, except for a held lock and a
+    /// lack of resources or permissions. A manifest of a later release counts too; `SnapshotStore::find_later_format`
+    /// detects that case beforehand.
     pub fn is_damage(&self) -> bool {
         match self {
             SnapshotError::Io { source, .. } => {
                 matches!(source.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
-                    || source.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
+                    || source.raw_os_error() == Some(Errno::IO.raw_os_error())
             }
-            SnapshotError::Database { source, .. } => !source.is_disk_full(),
+            SnapshotError::Database { source, .. } => !source.is_caused_by_environment(),
             SnapshotError::Manifest { .. } | SnapshotError::Damaged { .. } => true,
             SnapshotError::StoreClosed { .. }
             | SnapshotError::DatabaseClosed { .. }
@@ -113,6 +116,16 @@ pub enum SledError {
 }
 
 impl SledError {
+    /// Returns true if the content of the files can't be the cause of the failure.
+    fn is_caused_by_environment(&self) -> bool {
+        const ERRNOS: [Errno; 6] = [Errno::ACCESS, Errno::PERM, Errno::ROFS, Errno::NOMEM, Errno::MFILE, Errno::NFILE];
+        let code = match self {
+            SledError::Failed(sled::Error::Io(error)) => error.raw_os_error(),
+            SledError::Failed(_) | SledError::Panicked { .. } => None,
+        };
+        self.is_disk_full() || self.is_locked() || ERRNOS.iter().any(|errno| code == Some(errno.raw_os_error()))
+    }
+
     pub(super) fn is_disk_full(&self) -> bool {
         match self {
             SledError::Failed(sled::Error::Io(error)) => kind_of(error) == FailureKind::DiskFull,
@@ -160,4 +173,24 @@ pub struct StreamTotals {
     pub records: u64,
     pub bytes: u64,
     pub checksum: u128,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_held_lock_or_a_lack_of_resources_is_not_damage() {
+        for (cause, is_damage) in [
+            (io::Error::other("could not acquire lock on db"), false),
+            (io::Error::from(Errno::MFILE), false),
+            (io::Error::from(Errno::ACCESS), false),
+            (io::Error::from(Errno::IO), true),
+            (io::Error::from(io::ErrorKind::UnexpectedEof), true),
+        ] {
+            let source = SledError::Failed(sled::Error::Io(cause));
+            let error = SnapshotError::Database { path: PathBuf::new(), operation: "open", source };
+            assert_eq!(error.is_damage(), is_damage, "{error}");
+        }
+    }
 }

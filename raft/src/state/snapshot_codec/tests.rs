@@ -3,12 +3,13 @@
 use super::*;
 use crate::consensus::state_machine::StateMachine;
 use crate::state::apply_thread::{AppliedState, ApplyHandle};
+use crate::state::snapshot_load::load_snapshot;
 use crate::types::{Entry, Payload, Proposal};
 use openraft::RaftSnapshotBuilder;
 use openraft::storage::RaftStateMachine;
 use prefixd_index::command::{Batch, Command, StampedCommand};
 use prefixd_index::delta::{Chain, Delta, EntryGroup, Update};
-use prefixd_storage::LogPos;
+use prefixd_storage::{Identity, LogPos};
 use std::convert::Infallible;
 use tempfile::TempDir;
 
@@ -151,4 +152,17 @@ async fn fails_at_an_unreadable_entry_and_names_it() {
         source.state.apply(vec![Entry { log_id: log_id(LogPos { term: 1, index: 2 }), payload }]).await.unwrap_err();
     assert!(message.to_string().contains("log entry 2") && message.to_string().contains("never skips"), "{message}");
     assert_eq!(source.state.published.applied_index(), 1, "earlier entries stay applied");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_inaccessible_snapshot_is_not_set_aside() {
+    let (dir, source) = machine(1).await;
+    let database = taken(&source).await.0.path().join("sled");
+    std::fs::rename(&database, dir.path().join("moved")).unwrap();
+    // Unlike missing permissions, a loop of links also stops root.
+    std::os::unix::fs::symlink(&database, &database).unwrap();
+    let identity =
+        Identity { cluster_id: Some(CLUSTER), node_id: 1, incarnation: 1, store_uuid: 1, node_name: "n0".into() };
+    assert!(load_snapshot(&identity, None, &source.snapshots, 1).is_err());
+    assert!(source.snapshots.latest().is_some());
 }

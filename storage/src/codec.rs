@@ -11,7 +11,7 @@ use bincode::Options;
 use bytes::Buf;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 /// First four bytes of an envelope, which name the kind of its value.
 pub type Magic = [u8; 4];
@@ -146,6 +146,24 @@ pub fn envelope_bytes(header: &[u8; HEADER_BYTES]) -> usize {
     body_bytes.saturating_add(OVERHEAD_BYTES)
 }
 
+/// Fails if the unknown version in `bytes` is a damaged readable version, which is the case if the trailing checksum
+/// fits one of `versions`. A wrong checksum alone proves nothing, because a later version may have another layout.
+pub(crate) fn check_version_damage(versions: RangeInclusive<u16>, bytes: &[u8]) -> Result<(), ChecksumMismatch> {
+    let Some((content, checksum)) = bytes.split_last_chunk::<CHECKSUM_BYTES>() else { return Ok(()) };
+    let Some(after_version) = content.get(LENGTH_OFFSET..) else { return Ok(()) };
+    let stored = u64::from_le_bytes(*checksum);
+    for version in versions {
+        let mut hasher = Xxh3::new();
+        hasher.update(&content[..VERSION_OFFSET]);
+        hasher.update(&version.to_le_bytes());
+        hasher.update(after_version);
+        if hasher.digest() == stored {
+            return verify_checksum(xxh3_64(content), stored);
+        }
+    }
+    Ok(())
+}
+
 /// Checks the magic and the version at the start of `bytes`, and returns the size of the whole envelope.
 pub(crate) fn check_header(magic: Magic, versions: RangeInclusive<u16>, bytes: &[u8]) -> Result<usize, CodecError> {
     let torn = || CodecError::Torn { found: bytes.len(), expected: OVERHEAD_BYTES };
@@ -157,6 +175,7 @@ pub(crate) fn check_header(magic: Magic, versions: RangeInclusive<u16>, bytes: &
     let version = (&header[VERSION_OFFSET..]).get_u16_le();
     // The version is checked before length and checksum, because a later version may have another layout.
     if !versions.contains(&version) {
+        check_version_damage(versions.clone(), bytes)?;
         let (oldest, newest) = versions.into_inner();
         return Err(CodecError::UnsupportedVersion { found: version, oldest, newest });
     }
@@ -272,5 +291,14 @@ mod tests {
     fn refuses_trailing_bytes_in_the_body() {
         let bytes = encode(MAGIC, 1, &(1u8, 2u8)).unwrap();
         assert!(matches!(decode::<u8>(MAGIC, 1..=1, &bytes), Err(CodecError::Malformed(_))));
+    }
+
+    #[test]
+    fn distinguishes_a_damaged_version_from_a_later_layout() {
+        let mut damaged = encode(MAGIC, 2, &1u8).unwrap();
+        damaged[VERSION_OFFSET] = 9;
+        assert!(matches!(decode::<u8>(MAGIC, 1..=2, &damaged), Err(CodecError::Checksum(_))));
+        let later = b"TEST\x09\x00 a layout without a checksum";
+        assert!(matches!(decode::<u8>(MAGIC, 1..=2, later), Err(CodecError::UnsupportedVersion { found: 9, .. })));
     }
 }

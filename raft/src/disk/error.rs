@@ -89,7 +89,7 @@ fn data_dir_error_kind(error: &DataDirError) -> OpenDiskErrorKind {
         | DataDirError::UnfinishedRestore { .. }
         | DataDirError::NotEmpty { .. }
         | DataDirError::WrongState { .. } => Refused,
-        // A later format can't be told from a damaged version number. Keep the files, but don't refuse to start.
+        // A later format can't always be told from damage. Keep the files, but don't refuse to start.
         DataDirError::Identity(IdentityError::Unreadable { source: CodecError::UnsupportedVersion { .. }, .. })
         | DataDirError::Log(OpenError::WrittenByLaterRelease { .. }) => Inaccessible,
         DataDirError::Io { .. } | DataDirError::Identity(IdentityError::Io { .. }) => Inaccessible,

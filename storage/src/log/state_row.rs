@@ -14,7 +14,9 @@
 
 use bytes::{Buf, BufMut};
 
-use crate::codec::{CodecError, MAGIC_BYTES, Magic, verify_trailing_checksum, write_trailing_checksum};
+use crate::codec::{
+    CodecError, MAGIC_BYTES, Magic, check_version_damage, verify_trailing_checksum, write_trailing_checksum,
+};
 use crate::log::{LogPos, LogState, Vote};
 
 pub(super) const STATE_ROW_BYTES: usize = 112;
@@ -105,6 +107,7 @@ impl StateRow {
         // The version is checked before length and checksum, because a later version may have another layout.
         let version = fields.try_get_u16_le().map_err(|_| torn())?;
         if version != VERSION {
+            check_version_damage(VERSION..=VERSION, bytes)?;
             return Err(CodecError::UnsupportedVersion { found: version, oldest: VERSION, newest: VERSION });
         }
         if bytes.len() != STATE_ROW_BYTES {
@@ -202,6 +205,8 @@ mod tests {
     fn refuses_a_later_version() {
         let mut bytes = StateRow::initial(1).encode();
         bytes[4] = 3;
+        assert!(matches!(StateRow::decode(&bytes), Err(CodecError::Checksum(_))));
+        write_trailing_checksum(&mut bytes);
         let error = StateRow::decode(&bytes).unwrap_err();
         assert!(matches!(error, CodecError::UnsupportedVersion { found: 3, oldest: 1, newest: 1 }), "{error}");
     }

@@ -185,6 +185,8 @@ fn rejects_settings_that_contradict_each_other() {
         ("--http-addr 127.0.0.1:9090", "--http-addr: 127.0.0.1:9090 is already used"),
         ("--peers a=h:1,a=h:2 --node-name a", "--peers: has the name a twice"),
         ("--peers a=h:1,b=h:1 --node-name a", "--peers: has the address h:1 twice"),
+        ("--members a=h:1,a=h:2", "--members: has the name a twice"),
+        ("--members a=h:1,b=h:1", "--members: has the address h:1 twice"),
         ("--peers a=h:1,b --node-name a", "(\"b\": missing '=')"),
         ("--peers a=h:1,b=h --node-name a", "(\"b=h\": expected an address as host:port)"),
         ("--node-addr 0.0.0.0:9091 --insecure-disable-auth", "--bootstrap: is required"),

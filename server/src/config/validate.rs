@@ -177,13 +177,16 @@ fn first_repeated<'a>(mut texts: impl Iterator<Item = &'a str>) -> Option<&'a st
     texts.find(|text| !seen.insert(*text))
 }
 
-/// Rejects duplicates and too many peers. The list needn't contain this node, which then joins their cluster.
+/// Rejects duplicate peers or members, and too many peers. The peers needn't include this node, which then joins
+/// their cluster.
 fn check_peers(settings: &Settings, problems: &mut Vec<Problem>) {
-    if let Some(name) = first_repeated(settings.peers.iter().map(|peer| peer.name.as_str())) {
-        problems.push(Problem::new("peers", &format!("has the name {name} twice")));
-    }
-    if let Some(addr) = first_repeated(settings.peers.iter().map(|peer| peer.addr.as_str())) {
-        problems.push(Problem::new("peers", &format!("has the address {addr} twice")));
+    for (setting, nodes) in [("peers", &settings.peers), ("members", &settings.members)] {
+        if let Some(name) = first_repeated(nodes.iter().map(|node| node.name.as_str())) {
+            problems.push(Problem::new(setting, &format!("has the name {name} twice")));
+        }
+        if let Some(addr) = first_repeated(nodes.iter().map(|node| node.addr.as_str())) {
+            problems.push(Problem::new(setting, &format!("has the address {addr} twice")));
+        }
     }
     if settings.peers.len() > MAX_MEMBERS {
         problems.push(Problem::new("peers", &format!("has more than {MAX_MEMBERS} members")));

@@ -85,7 +85,7 @@ pub(crate) struct IngestQueues {
 
 struct QueueHandle {
     submissions: mpsc::Sender<Submission>,
-    /// True if a caller has begun to wait since the last batch was built. Ends the delay of acknowledged writes.
+    /// True if a caller has begun to wait since a batch last emptied the queue. Ends the delay of acknowledged writes.
     is_awaited: watch::Sender<bool>,
 }
 
@@ -373,12 +373,16 @@ impl<C: CommandSubmitter> QueueTask<C> {
     /// Joins the waiting submissions into one batch.
     fn build_batch(&mut self, first: Submission) -> PendingBatch {
         // Cleared first, so that a submission that arrives after the loop keeps its signal.
-        self.is_awaited.send_replace(false);
+        let was_awaited = self.is_awaited.send_replace(false);
         let mut batch = PendingBatch::default();
         batch.add(first);
         while let Ok(next) = self.submissions.try_recv() {
             if batch.bytes + next.bytes > self.shared.limits.batch_bytes {
                 self.carried_over = Some(next);
+                // The caller may be waiting for a submission that is still queued.
+                if was_awaited {
+                    self.is_awaited.send_replace(true);
+                }
                 break;
             }
             batch.add(next);

@@ -269,3 +269,17 @@ async fn a_new_leader_ends_the_pause_between_attempts() {
     assert_eq!(sizes(&script).len(), 6);
     assert!(began.elapsed() < Duration::from_millis(100), "{:?}", began.elapsed());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_caller_behind_several_batches_of_removals_is_not_delayed() {
+    let script = Arc::new(Script::default());
+    let limits = IngestLimits { batch_bytes: estimated_bytes(&delta("r")), ..limits(1 << 20) };
+    let queues = IngestQueues::start(script.clone(), limits, sessions(), &CancellationToken::new());
+    let began = Instant::now();
+    for _ in 0..3 {
+        submit_early(&queues).unwrap();
+    }
+    assert_eq!(submit(&queues, vec![delta("r")]).await.ok(), Some(1));
+    assert!(began.elapsed() < QUEUED_INTERVAL, "a caller has waited for the interval");
+    assert_eq!(sizes(&script), [1, 1, 1, 1]);
+}

@@ -39,6 +39,7 @@ mod types;
 mod write;
 
 pub use config::{BootstrapMode, DefaultAck, Limits, NodeConfig, Peer, Timing};
+pub use context::fatal_error::{DiskRejected, FatalError};
 pub use context::staleness::UNKNOWN_STALE_MS;
 pub use entry_codec::{FEATURE_MAX, decode_command, encode_command};
 pub use member::Member;

@@ -167,7 +167,7 @@ async fn stops_at_a_command_of_a_later_format_version() {
     // The second start must stop at the same entry, not skip it.
     for _ in 0..2 {
         let node = started(dir.path()).await;
-        let why = tokio::time::timeout(PATIENCE, node.failed()).await.expect("the node did not stop");
+        let why = tokio::time::timeout(PATIENCE, node.failed()).await.expect("the node did not stop").to_string();
         assert!(why.contains("format version 2 is not readable by this release, which reads 1 to 1"), "{why}");
         assert!(why.contains(&format!("log entry {} can't be decoded", pos.index)), "{why}");
         assert!(node.applied_index() < pos.index);

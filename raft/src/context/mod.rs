@@ -1,12 +1,14 @@
 //! State that the components of a node share: its configuration, the running Raft instance, the connections to peers,
 //! the applied state, and the signals with which a node stops.
 
+pub(crate) mod fatal_error;
 mod progress;
 pub(crate) mod staleness;
 
 use crate::config::{NodeConfig, Peer};
 use crate::consensus::instance::{Raft, RaftInstance};
 use crate::consensus::no_space::PeersWithoutSpace;
+use crate::context::fatal_error::{DiskRejected, FatalError};
 use crate::context::progress::FreshestPeer;
 use crate::context::staleness::Staleness;
 use crate::disk_space::DiskSpace;
@@ -22,10 +24,8 @@ use crate::types::{TypeConfig, current_members};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use parking_lot::Mutex;
-use prefixd_storage::RejoinHelp;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -75,10 +75,8 @@ pub(crate) struct Context {
     pub(crate) stopping: CancellationToken,
     /// Cancelled when Raft has stopped; the node port then closes.
     pub(crate) stopped: CancellationToken,
-    /// The message of the first fatal error. See [`crate::Node::failed`].
-    pub(crate) fatal_error: watch::Sender<Option<String>>,
-    /// True if a peer rejected the data directory, because it lacks entries or votes that this node has acknowledged.
-    disk_rejected: AtomicBool,
+    /// The first fatal error. See [`crate::Node::failed`].
+    pub(crate) fatal_error: watch::Sender<Option<FatalError>>,
 }
 
 /// Last contact with a leader.
@@ -89,23 +87,13 @@ pub(crate) struct LeaderContact {
     pub(crate) commit: Option<u64>,
 }
 
-/// A peer has found that this node's data directory is an outdated copy.
-#[derive(Debug, thiserror::Error)]
-#[error("{peer} rejects this node's data directory: {reason}. {}", RejoinHelp(data_dir))]
-pub(crate) struct DiskRejected {
-    peer: String,
-    /// The explanation that the peer sent.
-    reason: String,
-    data_dir: PathBuf,
-}
-
 /// The arguments of [`Context::new`].
 pub(crate) struct ContextParts {
     pub(crate) config: NodeConfig,
     pub(crate) advertise_addr: String,
     pub(crate) state: ApplyHandle,
     pub(crate) disk_space: Arc<DiskSpace>,
-    pub(crate) fatal_error: watch::Sender<Option<String>>,
+    pub(crate) fatal_error: watch::Sender<Option<FatalError>>,
 }
 
 impl Context {
@@ -137,7 +125,6 @@ impl Context {
             stopping: CancellationToken::new(),
             stopped: CancellationToken::new(),
             fatal_error,
-            disk_rejected: AtomicBool::new(false),
             config,
         }
     }
@@ -193,28 +180,23 @@ impl Context {
 
     /// Reports a fatal error to the owner of the node, who waits on [`crate::Node::failed`]. Does nothing if an
     /// error was already reported or the node is stopping.
-    pub(crate) fn fail(&self, why: String) {
+    pub(crate) fn fail(&self, why: FatalError) {
         if self.stopping.is_cancelled() {
             return;
         }
         self.fatal_error.send_if_modified(|error| {
             let is_first = error.is_none();
             if is_first {
-                tracing::error!(why, "fatal error, this node can't continue to replicate");
+                tracing::error!(why = why.to_string(), "fatal error, this node can't continue to replicate");
                 *error = Some(why);
             }
             is_first
         });
     }
 
-    /// Records that a peer rejects this node's data directory, and returns the error to report.
-    pub(crate) fn record_disk_rejection(&self, peer: &str, reason: &str) -> DiskRejected {
-        self.disk_rejected.store(true, Ordering::Relaxed);
+    /// Returns the error for a peer's rejection of this node's data directory.
+    pub(crate) fn disk_rejection(&self, peer: &str, reason: &str) -> DiskRejected {
         DiskRejected { peer: peer.to_owned(), reason: reason.to_owned(), data_dir: self.config.data_dir.clone() }
-    }
-
-    pub(crate) fn is_disk_rejected(&self) -> bool {
-        self.disk_rejected.load(Ordering::Relaxed)
     }
 
     /// Records a message from a leader, and the commit index in it.

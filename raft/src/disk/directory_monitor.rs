@@ -1,5 +1,6 @@
 //! Fails a node whose data directory was deleted or replaced, and reports damaged files that were moved aside.
 
+use crate::context::fatal_error::FatalError;
 use crate::disk::storage::Storage;
 use crate::finding_codes as codes;
 use crate::runtime::Ticker;
@@ -42,7 +43,10 @@ pub(crate) async fn run(storage: Arc<Storage>) {
         let missing = run_check(move || watch.find_missing_or_replaced().map(ToOwned::to_owned)).await.flatten();
         if let Some(path) = missing {
             let help = RejoinHelp(&context.config.data_dir);
-            context.fail(format!("{} was deleted or replaced while this node used it. {help}", path.display()));
+            context.fail(FatalError::Other(format!(
+                "{} was deleted or replaced while this node used it. {help}",
+                path.display()
+            )));
             return;
         }
     }

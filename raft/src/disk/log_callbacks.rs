@@ -1,6 +1,7 @@
 //! Callbacks of the log store: metrics and failures.
 
 use crate::config::Limits;
+use crate::context::fatal_error::FatalError;
 use crate::disk_space::DiskSpace;
 use crate::node_status::Histogram;
 use parking_lot::Mutex;
@@ -18,8 +19,8 @@ pub(crate) struct LogCallbacks {
     /// Durations of the fdatasync calls on the log's main file.
     pub(crate) fsync: Arc<Mutex<Histogram>>,
     pub(crate) disk_space: Arc<DiskSpace>,
-    /// The message of the node's first fatal error.
-    pub(crate) fatal_error: watch::Sender<Option<String>>,
+    /// The node's first fatal error.
+    pub(crate) fatal_error: watch::Sender<Option<FatalError>>,
 }
 
 impl LogCallbacks {
@@ -40,7 +41,7 @@ impl LogCallbacks {
         tracing::error!(%failure, "the log store failed");
         self.fatal_error.send_if_modified(|error| {
             let is_first = error.is_none();
-            error.get_or_insert_with(|| failure.to_string());
+            error.get_or_insert_with(|| FatalError::Other(failure.to_string()));
             is_first
         });
     }

@@ -3,6 +3,7 @@
 //! again, with the same checks as at a start. Any other failure of the log ends the process.
 
 use crate::consensus::log_store::RaftLog;
+use crate::context::fatal_error::FatalError;
 use crate::disk::deferred_open;
 use crate::disk::error::ReopenError;
 use crate::disk::storage::Storage;
@@ -24,7 +25,7 @@ const STABLE_AFTER: Duration = Duration::from_secs(30);
 pub(crate) async fn run(storage: Arc<Storage>) {
     let context = &storage.context;
     if let Some(error) = context.stopping.run_until_cancelled(keep_reopening(&storage)).await {
-        context.fail(error.to_string());
+        context.fail(FatalError::Other(error.to_string()));
     }
 }
 

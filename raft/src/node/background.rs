@@ -2,6 +2,7 @@
 //! the [disk history](crate::transport::disk_history), which detects outdated copies of a member's disk.
 
 use crate::context::Context;
+use crate::context::fatal_error::FatalError;
 use crate::disk::{directory_monitor, leader_handoff, log_recovery, space_monitor};
 use crate::election;
 use crate::election::task::Voter as _;
@@ -96,7 +97,7 @@ fn merge_and_check_disk_history(context: &Context, addrs: &[String]) {
         context.disk_history.merge(&status.disk_records);
         let is_own_disk_rejected = !status.disk_rejection.is_empty();
         if is_own_disk_rejected {
-            context.fail(context.record_disk_rejection(&status.node_name, &status.disk_rejection).to_string());
+            context.fail(context.disk_rejection(&status.node_name, &status.disk_rejection).into());
         }
     }
 }
@@ -168,7 +169,7 @@ async fn watch_raft_and_health(inner: Arc<Inner>) {
             match &metrics.running_state {
                 Ok(()) => had_ended = false,
                 Err(_) if context.disk_space.is_reopening() => had_ended = false,
-                Err(fatal) if had_ended => context.fail(format!("Raft has ended: {fatal}")),
+                Err(fatal) if had_ended => context.fail(FatalError::Other(format!("Raft has ended: {fatal}"))),
                 Err(_) => had_ended = true,
             }
             if context.dialer.address_book.update(&current_members(&metrics)) {
@@ -205,6 +206,6 @@ fn update_feature_level(context: &Context, me: &PeerIdentity) {
     me.feature_level.store(level, Ordering::Relaxed);
     let own_max = context.config.feature_max;
     if level > own_max {
-        context.fail(UnsupportedLevel { level, own_max }.to_string());
+        context.fail(FatalError::Other(UnsupportedLevel { level, own_max }.to_string()));
     }
 }

@@ -1,6 +1,7 @@
 //! Brings a node into its cluster and starts Raft: creates the cluster, joins it, or continues as a member.
 
 use crate::consensus::instance::{Raft, StartRaftError};
+use crate::context::fatal_error::FatalError;
 use crate::context::staleness::UNKNOWN_STALE_MS;
 use crate::membership::bootstrap_loop::{BootstrapError, Bootstrapped, Bootstrapper, CALL_TIMEOUT};
 use crate::membership::files::IdentityFiles;
@@ -34,6 +35,15 @@ enum JoinClusterError {
     Task(#[from] tokio::task::JoinError),
 }
 
+impl JoinClusterError {
+    fn into_fatal(self) -> FatalError {
+        match self {
+            Self::StartCheck(StartCheckError::Rejected(rejection)) => FatalError::DiskRejected(rejection),
+            other => FatalError::Other(other.to_string()),
+        }
+    }
+}
+
 /// Runs until the node stops or fails, or until the cluster refuses it.
 pub(crate) async fn run(inner: Arc<Inner>) {
     let context = &inner.context;
@@ -53,7 +63,7 @@ pub(crate) async fn run(inner: Arc<Inner>) {
     }
     let outcome = context.stopping.run_until_cancelled(run_as_member(&inner, &bootstrapper, &mut rng)).await;
     if let Some(Err(error)) = outcome {
-        context.fail(error.to_string());
+        context.fail(error.into_fatal());
     }
 }
 
@@ -135,4 +145,22 @@ async fn start_raft(inner: &Inner, bootstrapped: &Bootstrapped) -> Result<Raft, 
     let raft = storage.start_raft(me.clone()).await?;
     inner.health.raft_started(committed);
     Ok(raft)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_rejected_disk_keeps_its_kind_and_its_message() {
+        let dir = tempfile::tempdir().expect("no temporary directory");
+        let node = crate::suite::started(dir.path()).await;
+        let context = &node.inner.context;
+        let rejection = context.disk_rejection("n1", "it is outdated");
+        context.fail(JoinClusterError::StartCheck(rejection.into()).into_fatal());
+        let error = node.failed().await;
+        assert!(matches!(error, FatalError::DiskRejected(_)), "{error:?}");
+        assert!(error.to_string().starts_with("n1 rejects this node's data directory: it is outdated. "), "{error}");
+        node.stop().await;
+    }
 }

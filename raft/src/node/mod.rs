@@ -27,6 +27,7 @@ mod voter;
 
 use crate::config::Peer;
 use crate::context::Context;
+use crate::context::fatal_error::FatalError;
 use crate::disk::storage::Storage;
 use crate::health::state::Health;
 use crate::membership::state::MembershipState;
@@ -323,9 +324,9 @@ impl Node {
         self.published().latest_digest()
     }
 
-    /// Waits for a fatal error, and returns its message. The process must then end, or call
+    /// Waits for a fatal error. The process must then end, or call
     /// [`Node::mark_disk_failed_after_fatal_error`].
-    pub async fn failed(&self) -> String {
+    pub async fn failed(&self) -> FatalError {
         let mut fatal_error = self.inner.context.fatal_error.subscribe();
         loop {
             if let Some(why) = fatal_error.borrow_and_update().clone() {
@@ -340,8 +341,8 @@ impl Node {
     /// The index can still be read.
     pub fn mark_disk_failed_after_fatal_error(&self) {
         let context = &self.inner.context;
-        if let Some(why) = context.fatal_error.borrow().as_deref() {
-            context.disk_space.set_failed(why);
+        if let Some(why) = context.fatal_error.borrow().as_ref() {
+            context.disk_space.set_failed(&why.to_string());
         }
     }
 
@@ -353,12 +354,6 @@ impl Node {
     /// True while the index can't be updated, because the disk is low on space, has failed, or is stalled.
     pub fn has_disk_problem(&self) -> bool {
         self.inner.health.disk_problem().is_some()
-    }
-
-    /// True if this node failed because a peer rejected its data directory as an older copy. The node can rejoin with
-    /// an empty one.
-    pub fn is_disk_rejected(&self) -> bool {
-        self.inner.context.is_disk_rejected()
     }
 
     /// True if this node has joined a cluster and caught up, so that load balancers should send it requests.

@@ -4,6 +4,7 @@
 
 use crate::consensus::instance::Raft;
 use crate::consensus::no_space::no_space_status;
+use crate::context::fatal_error::FatalError;
 use crate::disk::snapshot_fetch::SnapshotStream;
 use crate::election::task::{VoteKind, answer_probe, answer_vote};
 use crate::entry_codec;
@@ -147,14 +148,14 @@ impl NodeService {
             && leader_entry.index == applied.index
             && leader_entry.term != applied.term
         {
-            context.fail(format!(
+            context.fail(FatalError::Other(format!(
                 "the leader has log entry {} of term {}, but this node applied one of term {}: its data directory \
                  is not a copy of this cluster's log. {}",
                 applied.index,
                 leader_entry.term,
                 applied.term,
                 RejoinHelp(&context.config.data_dir)
-            ));
+            )));
         }
     }
 

@@ -3,6 +3,7 @@
 
 use crate::config::{BootstrapMode, NodeConfig};
 use crate::consensus::log_store::{CurrentLog, RaftLog};
+use crate::context::fatal_error::FatalError;
 use crate::context::{Context, ContextParts};
 use crate::disk::deferred_open::log_or_placeholder;
 use crate::disk::error::OpenDiskError;
@@ -136,7 +137,7 @@ fn assemble(
         log_open.cancel();
     }
     let panic_sender = fatal_error.clone();
-    let on_panic = move |why: String| report_first_error(&panic_sender, why);
+    let on_panic = move |why: String| report_first_error(&panic_sender, FatalError::Other(why));
     let state = ApplyHandle::start(loaded.state, &config.limits, on_panic).map_err(StartError::ApplyThread)?;
     let advertise_addr = config.advertise_addr.clone().unwrap_or(bound_addr);
     let context = Arc::new(Context::new(ContextParts { config, advertise_addr, state, disk_space, fatal_error }));
@@ -182,7 +183,7 @@ fn assemble(
 }
 
 /// Publishes a fatal error, unless there already is one.
-fn report_first_error(fatal_error: &watch::Sender<Option<String>>, why: String) {
+fn report_first_error(fatal_error: &watch::Sender<Option<FatalError>>, why: FatalError) {
     fatal_error.send_if_modified(|error| {
         let is_first = error.is_none();
         error.get_or_insert(why);
@@ -226,7 +227,7 @@ fn serve(node: &Node, listener: TcpListener) -> Result<(), StartError> {
     tokio::spawn(async move {
         let stopped = context.stopped.clone();
         if let Err(error) = server.serve_with_incoming_shutdown(incoming, stopped.cancelled_owned()).await {
-            context.fail(format!("the node port failed: {error}"));
+            context.fail(FatalError::Other(format!("the node port failed: {error}")));
         }
     });
     Ok(())

@@ -1,7 +1,8 @@
 //! Checks a member's data directory with its peers before it takes part in Raft. The directory, or *disk*, is
 //! identified by its node id. It must not be an outdated copy, and no other process may be running with a copy of it.
 
-use crate::context::{Context, DiskRejected};
+use crate::context::Context;
+use crate::context::fatal_error::DiskRejected;
 use crate::entry_codec;
 use crate::membership::other_cluster::detect_other_cluster;
 use crate::node::Inner;
@@ -74,7 +75,7 @@ async fn check_with_peers(
     while let Some((name, answer)) = answers.next().await {
         let Ok(status) = answer else { continue };
         if !status.disk_rejection.is_empty() {
-            return Err(context.record_disk_rejection(&name, &status.disk_rejection).into());
+            return Err(context.disk_rejection(&name, &status.disk_rejection).into());
         }
         check_not_a_copy(context, node_id, &name, &status)?;
     }

@@ -20,7 +20,7 @@ use crate::startup::systemd;
 use anyhow::{Context, anyhow, bail};
 use futures::future::LocalBoxFuture;
 use prefixd_net::error_chain;
-use prefixd_raft::Node;
+use prefixd_raft::{FatalError, Node};
 use prefixd_storage::{DataDir, DataDirError};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::cell::RefCell;
@@ -89,10 +89,11 @@ async fn run(
     };
     let mut process = started?;
     let served = process.serve(&stop, upgrade_signal).await;
-    let node = process.running.node.clone();
+    // Keeps the data directory locked until it has been moved aside.
+    let _node = process.running.node.clone();
     let stopped = process.end(stop).await;
     if let Err(error) = &served
-        && node.is_disk_rejected()
+        && matches!(error.downcast_ref::<FatalError>(), Some(FatalError::DiskRejected(_)))
         && config.can_rejoin()
     {
         tracing::error!("{}", error_chain(&**error));

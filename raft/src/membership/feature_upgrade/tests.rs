@@ -135,7 +135,7 @@ async fn waits_for_the_oldest_member_and_never_lowers_the_level() {
     // Dropped at once, because it holds the lock of its disk.
     nodes.remove(2).stop().await;
     nodes.push(places[2].start(1).await);
-    let why = tokio::time::timeout(PATIENCE, nodes[2].failed()).await.unwrap();
+    let why = tokio::time::timeout(PATIENCE, nodes[2].failed()).await.unwrap().to_string();
     assert!(why.contains("feature level 2") && why.contains("reads up to 1"), "{why}");
     for node in &nodes {
         node.stop().await;

@@ -9,6 +9,9 @@ pub enum FatalError {
     /// A peer rejects the data directory. The node can rejoin with an empty directory.
     #[error(transparent)]
     DiskRejected(#[from] DiskRejected),
+    /// A background task has panicked with this message. The node's health is unreliable, so the process must end.
+    #[error("a background task panicked: {0}")]
+    TaskPanicked(String),
     /// Any other failure of the disk, of Raft or of the node port, with its message for the operator.
     #[error("{0}")]
     Other(String),

@@ -10,15 +10,18 @@ use crate::health::stall_detector;
 use crate::membership::feature_level::UnsupportedLevel;
 use crate::node::{Inner, compaction, index_cap, leader_tasks};
 use crate::runtime::Ticker;
+use crate::state::apply_thread::panic_message;
 use crate::state::snapshot_codec::blocking;
 use crate::transport::peer_identity::PeerIdentity;
 use crate::transport::peer_statuses::POLL_INTERVAL;
 use crate::types::{TypeConfig, current_members};
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, ServerState};
 use prefixd_storage::{PeerDisk, PeerDisks, peer_disks_path};
 use std::io;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -52,8 +55,17 @@ pub(crate) fn start(inner: &Arc<Inner>) {
         warn_while_index_is_full(inner.context.clone()).boxed(),
     ];
     for task in tasks {
-        tokio::spawn(task);
+        spawn_essential(inner.context.clone(), task);
     }
+}
+
+/// Spawns a task without which the node can't work, so that a panic of the task is a fatal error.
+pub(super) fn spawn_essential(context: Arc<Context>, task: BoxFuture<'static, ()>) {
+    tokio::spawn(async move {
+        if let Err(panic) = AssertUnwindSafe(task).catch_unwind().await {
+            context.fail(FatalError::TaskPanicked(panic_message(&*panic).to_owned()));
+        }
+    });
 }
 
 /// Runs until Raft has stopped, because the pending writes of a stopping node may need an election.
@@ -207,5 +219,25 @@ fn update_feature_level(context: &Context, me: &PeerIdentity) {
     let own_max = context.config.feature_max;
     if level > own_max {
         context.fail(FatalError::Other(UnsupportedLevel { level, own_max }.to_string()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::suite::{PATIENCE, started};
+
+    async fn panicking_task() {
+        panic!("a bug");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_panic_of_an_essential_task_fails_the_node() {
+        let dir = tempfile::tempdir().expect("no temporary directory");
+        let node = started(dir.path()).await;
+        spawn_essential(node.inner.context.clone(), panicking_task().boxed());
+        let error = tokio::time::timeout(PATIENCE, node.failed()).await.expect("the node did not fail");
+        assert_eq!(error.to_string(), "a background task panicked: a bug");
+        node.stop().await;
     }
 }

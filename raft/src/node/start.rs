@@ -90,7 +90,7 @@ impl Node {
             return Err(error);
         }
         background::start(&node.inner);
-        tokio::spawn(join_cluster::run(node.inner.clone()));
+        background::spawn_essential(node.inner.context.clone(), Box::pin(join_cluster::run(node.inner.clone())));
         Ok(node)
     }
 }

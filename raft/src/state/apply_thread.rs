@@ -175,7 +175,7 @@ pub(crate) struct ApplyHandle {
     pub(crate) instance: Arc<CancellationToken>,
 }
 
-fn panic_message(payload: &(dyn Any + Send)) -> &str {
+pub(crate) fn panic_message(payload: &(dyn Any + Send)) -> &str {
     match payload.downcast_ref::<String>() {
         Some(message) => message.as_str(),
         None => payload.downcast_ref::<&str>().copied().unwrap_or_default(),

@@ -408,7 +408,7 @@ fn wait_until_unlocked(data_dir: PathBuf) {
 /// Waits for a failure of the node that ends the process. A standalone node continues to serve without its disk.
 async fn fatal_failure(node: &Node) -> anyhow::Error {
     let failure = node.failed().await;
-    if !node.is_standalone() {
+    if !node.is_standalone() || matches!(failure, FatalError::TaskPanicked(_)) {
         return anyhow!(failure);
     }
     node.mark_disk_failed_after_fatal_error();

@@ -312,7 +312,7 @@ fn decode_entry(mut encoded: Bytes) -> Result<Option<wire::PrefixEntry>, DecodeE
             return Ok(None);
         }
         entry.merge_field(tag, wire_type, &mut encoded, DecodeContext::default())?;
-        if entry.block_hashes.len() > MAX_CHAIN_BLOCKS {
+        if entry.block_hashes.len() > MAX_CHAIN_BLOCKS || entry.block_token_counts.len() > MAX_CHAIN_BLOCKS {
             return Ok(None);
         }
     }

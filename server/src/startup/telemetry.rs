@@ -122,17 +122,34 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
     STDERR.flush_until(Instant::now() + FLUSH_TIMEOUT);
 }
 
-/// Parses the log filter. Turns [`SILENCED_LIBRARIES`] off and the audit log on, each unless its name occurs anywhere
-/// in `directives`.
+/// Parses the log filter. Turns [`SILENCED_LIBRARIES`] off and the audit log on, each unless a directive has exactly
+/// that target.
 pub(super) fn log_filter(directives: &str) -> anyhow::Result<EnvFilter> {
     let mut filter = EnvFilter::try_new(directives).context("--log-level")?;
+    let has_target =
+        |target: &str| directives.split(',').any(|directive| directive.trim().split('=').next() == Some(target));
     for library in SILENCED_LIBRARIES {
-        if !directives.contains(library) {
+        if !has_target(library) {
             filter = filter.add_directive(format!("{library}=off").parse()?);
         }
     }
-    if !directives.contains(audit::TARGET) {
+    if !has_target(audit::TARGET) {
         filter = filter.add_directive(format!("{}=info", audit::TARGET).parse()?);
     }
     Ok(filter)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directive_for_a_module_does_not_enable_its_library() {
+        for (directives, is_silenced) in
+            [("info,openraft::replication=debug", true), ("info,openraft=debug", false), ("openraft", false)]
+        {
+            let filter = log_filter(directives).unwrap().to_string();
+            assert_eq!(filter.contains("openraft=off"), is_silenced, "{filter}");
+        }
+    }
 }

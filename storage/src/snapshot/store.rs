@@ -82,7 +82,7 @@ impl SnapshotStore {
         }
         let (mut generations, mut set_aside) = Generations::recover(dir)?;
         set_aside.extend(generations.set_aside_until_intact(dir)?);
-        generations.prune(KEPT_GENERATIONS);
+        drop(generations.prune(KEPT_GENERATIONS));
         sync_dir(dir).map_err(SnapshotError::io(dir))?;
         Ok((SnapshotStore::new(dir, generations), set_aside))
     }
@@ -132,7 +132,8 @@ impl SnapshotStore {
 
     /// Deletes all generations except the latest, each as soon as nothing uses it.
     pub fn keep_only_latest(&self) {
-        self.inner.generations.lock().prune(1);
+        let pruned = self.inner.generations.lock().prune(1);
+        drop(pruned);
     }
 
     /// Sets a damaged generation aside, and then older ones until the latest one is intact or none is left.
@@ -184,7 +185,9 @@ impl StoreInner {
         let mut generations = self.generations.lock();
         let generation = Arc::new(Generation::new(path, stored));
         generations.insert(number, generation.clone());
-        generations.prune(KEPT_GENERATIONS);
+        let pruned = generations.prune(KEPT_GENERATIONS);
+        drop(generations);
+        drop(pruned);
         Ok(generation)
     }
 }
@@ -244,10 +247,13 @@ impl Generations {
     }
 
     /// Removes all but the latest `kept` generations. Their files are deleted once no reader uses them.
-    fn prune(&mut self, kept: usize) {
-        for old in self.latest_first.drain(kept.min(self.latest_first.len())..) {
+    #[must_use = "dropping the result deletes files, so release the lock first"]
+    fn prune(&mut self, kept: usize) -> Vec<NumberedGeneration> {
+        let pruned = self.latest_first.split_off(kept.min(self.latest_first.len()));
+        for old in &pruned {
             old.generation.delete_on_drop();
         }
+        pruned
     }
 }
 

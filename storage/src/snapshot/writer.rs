@@ -19,8 +19,9 @@ const MAX_REOPENINGS: usize = 8;
 
 /// A snapshot that is being written. It is deleted when dropped.
 pub struct SnapshotWriter {
-    dir: TemporaryDir,
+    // Fields are dropped in this order: the database must be closed before the directory is deleted.
     chunks: ChunkWriter,
+    dir: TemporaryDir,
     frames: FrameWriter,
     store: Arc<StoreInner>,
 }
@@ -34,7 +35,7 @@ impl SnapshotStore {
         let store = self.inner.clone();
         let dir = store.create_temporary_dir()?;
         let chunks = ChunkWriter::create(&dir.path.join(SLED_DIR_NAME))?;
-        Ok(SnapshotWriter { dir, chunks, frames: FrameWriter::default(), store })
+        Ok(SnapshotWriter { chunks, dir, frames: FrameWriter::default(), store })
     }
 
     /// Makes sled allocate its 20 MiB of process-wide counters, by creating and deleting an empty snapshot.

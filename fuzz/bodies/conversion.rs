@@ -8,6 +8,7 @@ use prefixd_proto::inferencecache::{CacheEvent, LookupRouteRequest};
 use prefixd_proto::ingest::{self, DropCounts, Report};
 use prefixd_proto::lookups::{self, LookupReply};
 use prost::Message;
+use std::num::NonZeroU32;
 
 const REASONS: [&str; 9] = [
     "PREFIX_MATCH",
@@ -80,7 +81,7 @@ fn lookup(index: &Index, message: LookupRouteRequest) {
             answer: Ok(answer),
             adapter: &message.adapter_id,
             latency_us: 1,
-            max_replicas: message.max_replicas,
+            max_replicas: NonZeroU32::new(message.max_replicas),
         }
         .message()
     });

@@ -6,6 +6,14 @@ use std::sync::Arc;
 /// Longest inline hash. With the length and the tag, a [`BlockHash`] takes 24 bytes.
 const INLINE_BYTES: usize = 22;
 
+/// A block to write, with a borrowed hash.
+#[derive(Copy, Clone)]
+pub(crate) struct Block<'h> {
+    pub(crate) hash: &'h [u8],
+    /// Tokens of the prompt up to the end of this block.
+    pub(crate) tokens: i32,
+}
+
 /// Bytes of one hash. Compares like the byte slice.
 #[derive(Clone)]
 pub(crate) struct BlockHash(Repr);

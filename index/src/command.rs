@@ -114,6 +114,30 @@ pub struct TenantLimits {
     pub max_replicas: u32,
 }
 
+impl ClusterMeta {
+    /// Returns `max_entries`, or `None` for no limit.
+    pub(crate) fn entry_cap(&self) -> Option<u64> {
+        (self.max_entries > 0).then_some(self.max_entries)
+    }
+
+    /// Returns `max_bytes`, or `None` for no limit.
+    pub(crate) fn byte_limit(&self) -> Option<u64> {
+        (self.max_bytes > 0).then_some(self.max_bytes)
+    }
+}
+
+impl TenantLimits {
+    /// Returns the maximum number of entries of a tenant with a quota of `prefixes`, or `None` for no limit.
+    pub(crate) fn entry_limit(self, prefixes: u64) -> Option<u64> {
+        (self.entries_per_prefix > 0).then(|| prefixes.saturating_mul(u64::from(self.entries_per_prefix)))
+    }
+
+    /// Returns `max_replicas`, or `None` for no limit.
+    pub(crate) fn replica_limit(self) -> Option<u32> {
+        (self.max_replicas > 0).then_some(self.max_replicas)
+    }
+}
+
 impl Default for TenantLimits {
     fn default() -> Self {
         Self { entries_per_prefix: 64, max_replicas: 4_096 }

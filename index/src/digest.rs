@@ -29,6 +29,12 @@ const TEMPLATE: u8 = 9;
 const OVERRIDES: u8 = 10;
 const WEIGHT: u8 = 11;
 
+// The tags of the rows within `OVERRIDES`. They never begin an item, so they may equal the tags above.
+const ACTION_ADD: u8 = 0;
+const ACTION_DRAIN: u8 = 1;
+const ACTION_REMOVE: u8 = 2;
+const ACTION_SET_ROLE: u8 = 3;
+
 /// Hash of names, which takes their place in other encodings.
 pub(crate) type NameHash = [u8; 16];
 
@@ -108,7 +114,7 @@ impl EntryDigester {
 }
 
 /// Digest of a stats row. The engine's load is part of it unless all of its fields are unknown.
-pub(crate) fn stats(replica: &NameHash, stats: &Stats, payload_us: u64, liveness_us: u64) -> u128 {
+pub(crate) fn stats(replica: &NameHash, stats: &Stats, reported_us: u64, liveness_us: u64) -> u128 {
     let has_load = stats.load != EngineLoad::default();
     let mut bytes = vec![STATS, VERSION];
     bytes.extend_from_slice(replica);
@@ -117,7 +123,7 @@ pub(crate) fn stats(replica: &NameHash, stats: &Stats, payload_us: u64, liveness
     bytes.extend_from_slice(&stats.pressure.to_bits().to_le_bytes());
     bytes.extend_from_slice(&stats.t2_hit_tokens.to_le_bytes());
     bytes.extend_from_slice(&stats.t2_query_tokens.to_le_bytes());
-    bytes.extend_from_slice(&payload_us.to_le_bytes());
+    bytes.extend_from_slice(&reported_us.to_le_bytes());
     bytes.extend_from_slice(&liveness_us.to_le_bytes());
     if has_load {
         let EngineLoad { running_requests, waiting_requests, kv_usage, kv_capacity_tokens } = stats.load;
@@ -178,10 +184,10 @@ pub(crate) fn overrides(overrides: &EngineOverrides) -> u128 {
     for row in &overrides.rows {
         // Every action has the same fields, and leaves those empty that it lacks.
         let (tag, name, deadline_us) = match &row.action {
-            Action::Add { pool } => (0, pool.as_str(), 0),
-            Action::Drain { deadline_us } => (1, "", *deadline_us),
-            Action::Remove => (2, "", 0),
-            Action::SetRole { role } => (3, role.as_str(), 0),
+            Action::Add { pool } => (ACTION_ADD, pool.as_str(), 0),
+            Action::Drain { deadline_us } => (ACTION_DRAIN, "", *deadline_us),
+            Action::Remove => (ACTION_REMOVE, "", 0),
+            Action::SetRole { role } => (ACTION_SET_ROLE, role.as_str(), 0),
         };
         bytes.extend(encode_strings(tag, &[&row.tenant, &row.engine, name]));
         bytes.extend_from_slice(&row.since_us.to_le_bytes());
@@ -257,7 +263,7 @@ mod tests {
         let hash = &[0xde, 0xad, 0xbe, 0xef];
         let fields = EntryFields { hash, last_seen_us: 1_000_007, tokens: 48, tier: 2, accesses: 5 };
         assert_eq!(entry(&replica, &partition, &fields), 0xbfc3_79df_3dd3_61f1_3fca_de6b_e0ff_fa3d);
-        let report = Stats {
+        let logged = Stats {
             cache_memory_bytes: -3,
             hit_rate: 0.5,
             pressure: -1.25,
@@ -265,7 +271,7 @@ mod tests {
             t2_query_tokens: 9,
             load: EngineLoad::default(),
         };
-        assert_eq!(stats(&replica, &report, 1_000_000, 1_000_009), 0x5054_4517_b26e_1fa9_aea7_f2f1_47aa_a36e);
+        assert_eq!(stats(&replica, &logged, 1_000_000, 1_000_009), 0x5054_4517_b26e_1fa9_aea7_f2f1_47aa_a36e);
         let policy_of_tenant = TenantPolicy {
             ttl_us: Some(900),
             minimum_matched_tokens: Some(64),

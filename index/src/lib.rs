@@ -22,6 +22,7 @@ pub mod engine;
 pub mod limits;
 mod lookup;
 pub mod overrides;
+mod packed_hashes;
 pub mod period;
 pub mod policy;
 pub mod restore;

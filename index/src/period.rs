@@ -20,7 +20,7 @@ pub(crate) const REGISTERED: u64 = 1 << 63;
 const PERIODS_PER_CAP: u64 = 4;
 /// A period with evictions ends after this many microseconds.
 const MAX_PERIOD_WITH_EVICTIONS_US: u64 = 60_000_000;
-/// The `period_us` of a logged report that names no period. It is earlier than the start of any period.
+/// The `period_us` of a delta that names no period. It is earlier than the start of any period.
 const NO_PERIOD: u64 = 0;
 
 /// The current period. Snapshots store this layout.
@@ -32,7 +32,7 @@ pub struct Period {
     pub added: u64,
     /// True if the cap or a quota has evicted entries in this period.
     pub has_evictions: bool,
-    /// Cluster time of the last eviction by the cap, in any period; 0 if there was none.
+    /// Stored form of [`Period::last_full_us`], with 0 for `None`.
     pub full_us: u64,
 }
 
@@ -43,11 +43,15 @@ impl Default for Period {
 }
 
 impl Period {
-    /// Starts the next period if it is due. `max_entries` is the cap, or 0 for none.
-    pub(crate) fn advance(&mut self, time_us: u64, max_entries: u64) {
+    /// Cluster time of the last eviction by the cap, in any period.
+    pub fn last_full_us(&self) -> Option<u64> {
+        (self.full_us != 0).then_some(self.full_us)
+    }
+
+    /// Starts the next period if it is due. `max_entries` is the cap, if there is one.
+    pub(crate) fn advance(&mut self, time_us: u64, max_entries: Option<u64>) {
         let age_us = time_us.saturating_sub(self.start_us);
-        let has_cap = max_entries > 0;
-        let has_added_enough = has_cap && self.added >= max_entries.div_ceil(PERIODS_PER_CAP);
+        let has_added_enough = max_entries.is_some_and(|cap| self.added >= cap.div_ceil(PERIODS_PER_CAP));
         let is_overdue = self.has_evictions && age_us >= MAX_PERIOD_WITH_EVICTIONS_US;
         // The start identifies a period, so the next period must start later.
         if (has_added_enough && age_us > 0) || is_overdue {
@@ -57,12 +61,12 @@ impl Period {
 }
 
 /// Returns the last-seen time for a registered engine's chain, which begins with the first block of a prompt.
-/// `period_us` is the period that the report names, or [`NO_PERIOD`].
+/// `period_us` is the period that the delta names, or [`NO_PERIOD`].
 pub(crate) fn chain_seen_us(period_us: u64, time_us: u64) -> u64 {
     if period_us == NO_PERIOD { REGISTERED | time_us } else { later_blocks_seen_us(period_us, time_us) }
 }
 
-/// Returns the last-seen time for a registered engine's blocks that continue a prompt. If the report names no period,
+/// Returns the last-seen time for a registered engine's blocks that continue a prompt. If the delta names no period,
 /// the preceding blocks may be of any age, so these blocks are evicted first.
 pub(crate) fn later_blocks_seen_us(period_us: u64, time_us: u64) -> u64 {
     // A producer can't postpone an eviction by naming a future period.

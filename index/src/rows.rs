@@ -1,5 +1,6 @@
 //! Entries and stats as snapshots and restores carry them. The derived encodings are part of both formats.
 
+use crate::block_hash::Block;
 use crate::delta::{PackedHashes, Stats};
 use crate::limits::is_valid_hash;
 use serde::{Deserialize, Serialize};
@@ -13,9 +14,9 @@ pub struct StatsRow {
     pub model: String,
     /// Replica id.
     pub replica: String,
-    /// Stats payload.
+    /// The latest logged stats.
     pub stats: Stats,
-    /// Time of the payload in microseconds.
+    /// Time at which the stats were reported, in microseconds.
     pub payload_us: u64,
     /// Last time that the replica was heard of, in microseconds.
     pub liveness_us: u64,
@@ -174,20 +175,20 @@ impl EntryPage {
     /// the page is invalid.
     pub(crate) fn for_each_chain<'p>(
         &'p self,
-        mut visit: impl FnMut(&PageEntry<'p>, &mut Vec<(&'p [u8], i32)>) -> Result<(), RowError>,
+        mut visit: impl FnMut(&PageEntry<'p>, &mut Vec<Block<'p>>) -> Result<(), RowError>,
     ) -> Result<(), RowError> {
         let mut chain_start: Option<PageEntry<'p>> = None;
-        let mut blocks = Vec::new();
+        let mut blocks: Vec<Block<'p>> = Vec::new();
         self.for_each_entry(|entry| {
             if !is_valid_hash(entry.hash) || entry.tokens < 0 {
                 return Err(RowError::InvalidEntry);
             }
-            let last_tokens = blocks.last().map_or(0, |(_, tokens)| *tokens);
+            let last_tokens = blocks.last().map_or(0, |block| block.tokens);
             if let Some(ended) = chain_start.take_if(|first| !entry.continues(first.run, last_tokens)) {
                 visit(&ended, &mut blocks)?;
                 blocks.clear();
             }
-            blocks.push((entry.hash, entry.tokens));
+            blocks.push(Block { hash: entry.hash, tokens: entry.tokens });
             chain_start.get_or_insert(entry);
             Ok(())
         })?;

@@ -165,7 +165,7 @@ impl PortCertificates {
     }
 
     /// Returns the expiry time of the certificate, in seconds since the Unix epoch.
-    pub fn not_after(&self) -> i64 {
+    pub fn expiry_unix_seconds(&self) -> i64 {
         self.configs.current().identity.not_after
     }
 
@@ -208,14 +208,6 @@ fn unix_seconds() -> i64 {
 
 fn parse_ca(ca: &FileContent) -> Result<RootCertStore, FileError> {
     roots(&ca.bytes).map_err(|error| ca.error(error))
-}
-
-/// Creates the configuration of an HTTP client that trusts a CA.
-///
-/// # Errors
-/// Content without a CA certificate.
-pub fn client_config_from_ca(ca: &[u8]) -> Result<Arc<ClientConfig>, TlsError> {
-    client_config(roots(ca)?, None, None)
 }
 
 #[cfg(test)]

@@ -30,8 +30,6 @@ const UNAUTHORIZED_DIVISOR: usize = 8;
 const MAX_REFUSALS_PER_SECOND: usize = 256;
 /// The connections of a port may use the node's memory divided by this number.
 const MEMORY_DIVISOR: usize = 6;
-/// The caller of all authorized connections on a port that doesn't distinguish its callers.
-const ANY_CALLER: u64 = 0;
 
 /// Memory charged per client connection, including an upstream connection, buffers and headers.
 pub const CONNECTION_BYTES: usize = 128 << 10;
@@ -62,6 +60,14 @@ enum AtLimit {
     EvictLargestCaller,
 }
 
+/// The owner of an authorized connection.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
+enum Caller {
+    /// The port doesn't distinguish its callers.
+    Any,
+    Id(u64),
+}
+
 /// Increases with each connection, so that the oldest connection sorts first.
 type ConnectionId = u64;
 
@@ -71,7 +77,7 @@ struct Connections {
     unauthorized: BTreeMap<ConnectionId, Arc<ConnectionState>>,
     authorized: BTreeMap<ConnectionId, Arc<ConnectionState>>,
     /// Number of authorized connections by caller.
-    by_caller: CallerUsage<u64>,
+    by_caller: CallerUsage<Caller>,
     last_id: ConnectionId,
     /// Number of open HTTP/2 streams beyond the first stream of each connection.
     extra_streams: usize,
@@ -89,7 +95,7 @@ struct ConnectionState {
     /// Open HTTP/2 streams. It changes only under the lock of [`Connections`].
     streams: AtomicUsize,
     /// The caller of the first authorized request. Unset while the connection is unauthorized.
-    caller: OnceLock<u64>,
+    caller: OnceLock<Caller>,
     remote_addr: SocketAddr,
     certificate_name: OnceLock<String>,
     /// End of the last request.
@@ -235,7 +241,7 @@ impl ConnectionLimiter {
     }
 
     /// Number of connections that were closed because of the limit.
-    pub fn closed_count(&self) -> u64 {
+    pub fn closed_at_limit(&self) -> u64 {
         self.closed_at_limit.load(Ordering::Relaxed)
     }
 
@@ -248,6 +254,7 @@ impl ConnectionLimiter {
                 if !self.make_room() {
                     return None;
                 }
+                // The semaphore is never closed.
                 self.permits.clone().acquire_owned().await.ok()?
             }
         };
@@ -294,6 +301,7 @@ impl ConnectionSlot {
     }
 
     pub(crate) fn set_certificate_name(&self, name: String) {
+        // A connection has only one handshake, so the name is still unset.
         _ = self.state.certificate_name.set(name);
     }
 
@@ -355,12 +363,16 @@ impl ConnectionSlot {
 
     /// Records that the connection has had an authorized request.
     pub fn authorize(&self) {
-        self.authorize_as(ANY_CALLER);
+        self.set_caller(Caller::Any);
     }
 
     /// Like [`ConnectionSlot::authorize`], for a port that distinguishes its callers. Only the first call has an effect
     /// and takes a lock.
     pub fn authorize_as(&self, caller: u64) {
+        self.set_caller(Caller::Id(caller));
+    }
+
+    fn set_caller(&self, caller: Caller) {
         if self.state.caller.set(caller).is_err() {
             return;
         }
@@ -453,7 +465,7 @@ mod tests {
         assert!(limiter.admit(CLIENT).await.is_none());
         assert!(!is_evicted(&first));
         assert_eq!(limiter.open_count(), 1);
-        assert_eq!(limiter.closed_count(), 1);
+        assert_eq!(limiter.closed_at_limit(), 1);
         drop(first);
         assert!(limiter.admit(CLIENT).await.is_some());
     }
@@ -475,7 +487,7 @@ mod tests {
         assert!(fifth.as_mut().now_or_never().is_none());
         assert_eq!([&busy, &other, &fourth].map(is_evicted), [true, false, false], "the newest connection stays");
         assert_eq!(limiter.open_count(), 3);
-        assert_eq!(limiter.closed_count(), 2);
+        assert_eq!(limiter.closed_at_limit(), 2);
         drop((first_request, busy));
         assert!(fifth.await.is_some());
     }
@@ -546,6 +558,6 @@ mod tests {
         assert!(!is_evicted(&third));
         drop(first);
         assert!(fourth.await.is_some());
-        assert_eq!(limiter.closed_count(), 1);
+        assert_eq!(limiter.closed_at_limit(), 1);
     }
 }

@@ -32,8 +32,13 @@ pub struct Handshakes(Mutex<State>);
 struct State {
     failures: u64,
     succeeded_at: Option<Instant>,
-    /// The end and the outcome of each handshake except [`Outcome::NotTls`], the newest first.
-    recent: VecDeque<(Instant, Outcome)>,
+    /// The handshakes other than [`Outcome::NotTls`], the newest first.
+    recent: VecDeque<Handshake>,
+}
+
+struct Handshake {
+    ended_at: Instant,
+    outcome: Outcome,
 }
 
 /// Recent handshakes, of which too many have failed.
@@ -57,7 +62,7 @@ impl Handshakes {
             Outcome::Failed | Outcome::NotTls => state.failures += 1,
         }
         if outcome != Outcome::NotTls {
-            state.recent.push_front((now, outcome));
+            state.recent.push_front(Handshake { ended_at: now, outcome });
             state.recent.truncate(MAX_RECENT);
         }
     }
@@ -70,9 +75,10 @@ impl Handshakes {
     /// Returns the recent handshakes with the certificate that was loaded at `loaded_at`, if too many have failed.
     pub(crate) fn failing(&self, loaded_at: Instant) -> Option<FailingHandshakes> {
         let state = self.0.lock();
-        let recent = state.recent.iter().filter(|(at, _)| *at >= loaded_at && at.elapsed() < WINDOW);
+        let since_load = state.recent.iter().filter(|handshake| handshake.ended_at >= loaded_at);
+        let recent = since_load.filter(|handshake| handshake.ended_at.elapsed() < WINDOW);
         let total = recent.clone().count();
-        let failed = recent.filter(|(_, outcome)| *outcome == Outcome::Failed).count();
+        let failed = recent.filter(|handshake| handshake.outcome == Outcome::Failed).count();
         let has_certificate_worked = state.succeeded_at.is_some_and(|at| at > loaded_at + RELOAD_OVERLAP);
         let are_too_many = failed >= MIN_FAILURES && failed as f64 > MAX_FAILED_SHARE * total as f64;
         are_too_many.then_some(FailingHandshakes { failed, total, has_certificate_worked })

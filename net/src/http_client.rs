@@ -102,9 +102,9 @@ impl<'a> HttpRequest<'a> {
         self
     }
 
-    /// Sets whether the connection may be used again. By default it may.
-    pub fn keep_alive(self, is_allowed: bool) -> Self {
-        if is_allowed { self } else { self.header("connection", "close") }
+    /// Closes the connection after the response, instead of keeping it alive.
+    pub fn close_connection(self) -> Self {
+        self.header("connection", "close")
     }
 
     /// Sets the size limit of the response's body.
@@ -219,7 +219,7 @@ mod tests {
         let moved = client.get(&server, "/moved").send(TIMEOUT).await.unwrap();
         assert_eq!(moved.status, StatusCode::TEMPORARY_REDIRECT);
         let large = client.get(&server, "/large").send(TIMEOUT).await;
-        assert!(matches!(large, Err(HttpError::Invalid(_))));
+        assert!(matches!(large, Err(HttpError::Invalid(_))), "{:?}", large.map(|response| response.body.len()));
         let hanging = client.get(&server, "/hang").send(Duration::from_millis(10)).await;
         assert!(matches!(hanging, Err(HttpError::Timeout(_))), "{hanging:?}");
         let closed = prefixd_test_support::ports::reserve_addr().to_string().parse().unwrap();

@@ -38,9 +38,10 @@ mod url;
 
 pub use error_chain::{BoxError, error_chain};
 pub use flag_file::{FileContent, FileError, FlagFile, read_limited};
-pub use pem::{CertificateError, Identity, roots};
+pub use pem::{CertificateError, Identity, IdentityFiles, roots};
 pub use preface::PREFACE_BYTES;
 pub use tls_config::{
-    ALPN_GRPC, ALPN_HTTP, TlsError, client_config, client_config_from_files, server_config, unverified_client_config,
+    ALPN_GRPC, ALPN_HTTP, TlsError, client_config, client_config_from_ca, client_config_from_files, server_config,
+    unverified_client_config,
 };
 pub use url::{BaseUrl, UrlError, is_link_local, is_local};

@@ -24,7 +24,7 @@ pub struct AcceptPeriod {
     /// Cancelled when the period begins.
     begun: CancellationToken,
     /// Cancelled when a new process takes over the sockets.
-    pub(crate) handed_over: CancellationToken,
+    handed_over: CancellationToken,
     /// Cancelled when the port closes without a handover.
     closed: CancellationToken,
 }
@@ -49,6 +49,11 @@ impl AcceptPeriod {
     /// Leaves all further connections to a successor. The servers end when the accepted connections have ended.
     pub fn hand_over(&self) {
         self.handed_over.cancel();
+    }
+
+    /// Returns a token that is cancelled when the sockets are handed over.
+    pub(crate) fn handover_token(&self) -> CancellationToken {
+        self.handed_over.clone()
     }
 
     /// Returns the same period, except that it also ends when `closed` is cancelled. This replaces the token of an

@@ -5,11 +5,11 @@ use std::borrow::Cow;
 /// Value of one series.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sample<'p> {
-    /// Name of the metric in the preceding `# TYPE` line, which has no suffix such as `_bucket` or `_sum`. Empty
+    /// Name of the metric in the preceding `# TYPE` line, which has no suffix such as `_bucket` or `_sum`. `None`
     /// before the first such line, like `kind`.
-    pub family: &'p str,
+    pub family: Option<&'p str>,
     /// Type of the metric in that line, such as `counter`.
-    pub kind: &'p str,
+    pub kind: Option<&'p str>,
     /// Name of the series.
     pub name: &'p str,
     /// Value of the series.
@@ -20,12 +20,13 @@ pub struct Sample<'p> {
 
 /// Iterates over the samples of a page. Lines that can't be read are skipped.
 pub fn samples(page: &str) -> impl Iterator<Item = Sample<'_>> {
-    let mut family = "";
-    let mut kind = "";
+    let mut family = None;
+    let mut kind = None;
     page.lines().filter_map(move |line| {
         if let Some(comment) = line.strip_prefix('#') {
-            if let Some(declared) = comment.strip_prefix(" TYPE ").and_then(|rest| rest.split_once(' ')) {
-                (family, kind) = declared;
+            if let Some((name, type_name)) = comment.strip_prefix(" TYPE ").and_then(|rest| rest.split_once(' ')) {
+                family = Some(name);
+                kind = Some(type_name);
             }
             return None;
         }
@@ -34,7 +35,7 @@ pub fn samples(page: &str) -> impl Iterator<Item = Sample<'_>> {
 }
 
 impl<'p> Sample<'p> {
-    fn parse(line: &'p str, family: &'p str, kind: &'p str) -> Option<Self> {
+    fn parse(line: &'p str, family: Option<&'p str>, kind: Option<&'p str>) -> Option<Self> {
         let (name, labels, after_labels) = if let Some((name, rest)) = line.split_once('{') {
             let (labels, rest) = rest.rsplit_once('}')?;
             (name, labels, rest)
@@ -106,7 +107,7 @@ broken
 h_bucket{m="a\"}, le=\\\n", le="+Inf"} 2
 "#;
         let [sum, bucket] = &samples(page).collect::<Vec<_>>()[..] else { panic!("not two samples") };
-        assert_eq!(*sum, Sample { family: "h", kind: "histogram", name: "h_sum", value: 0.5, labels: "" });
+        assert_eq!(*sum, Sample { family: Some("h"), kind: Some("histogram"), name: "h_sum", value: 0.5, labels: "" });
         assert_eq!(bucket.labels().collect::<Vec<_>>(), [("m", "a\"}, le=\\\n".into()), ("le", "+Inf".into())]);
         assert!(bucket.has_label("le", "+Inf"));
         assert!(bucket.label("e").is_none());

@@ -24,6 +24,7 @@ pub enum CertificateError {
     NoCertificate,
     #[error("more than {MAX_CERTIFICATES} certificates")]
     TooMany,
+    /// It has no source, because an operator can't act on the details of the DER encoding.
     #[error("invalid certificate")]
     Malformed,
     #[error("the certificate has expired")]
@@ -45,6 +46,21 @@ pub enum CertificateError {
     UnusableKey { certificate: FlagFile, source: rustls::Error },
     #[error("can't create a certificate: {0}")]
     Generate(#[from] rcgen::Error),
+}
+
+/// The files of an [`Identity`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IdentityFiles {
+    /// The certificate chain.
+    pub cert: FlagFile,
+    /// The private key.
+    pub key: FlagFile,
+}
+
+impl IdentityFiles {
+    pub(crate) fn read(&self) -> Result<Identity, FileError> {
+        Identity::parse(&self.cert.read()?, &self.key.read()?)
+    }
 }
 
 /// A certificate chain, leaf certificate first, and its private key.

@@ -27,7 +27,7 @@ use tokio::net::TcpStream;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the current server configuration.
-pub type ServerTls = Arc<dyn Fn() -> AcceptConfig + Send + Sync>;
+pub type CurrentAcceptConfig = Arc<dyn Fn() -> AcceptConfig + Send + Sync>;
 /// Returns the current client configuration.
 pub type ClientTls = Arc<dyn Fn() -> Arc<rustls::ClientConfig> + Send + Sync>;
 
@@ -46,7 +46,7 @@ pub type CustomHandshake = Box<dyn FnOnce(TcpStream) -> BoxFuture<'static, io::R
 #[derive(Clone)]
 pub struct PortTls {
     /// Current server configuration.
-    pub accept_config: ServerTls,
+    pub accept_config: CurrentAcceptConfig,
     /// Outcomes of the handshakes.
     pub handshakes: Arc<Handshakes>,
 }

@@ -1,6 +1,6 @@
 //! TLS configurations for servers and clients.
 
-use crate::pem::{CertificateError, Identity, crypto_provider, roots};
+use crate::pem::{CertificateError, Identity, IdentityFiles, crypto_provider, roots};
 use crate::{FileError, FlagFile};
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -10,7 +10,7 @@ use rustls::server::{NoServerSessionStorage, VerifierBuilderError, WebPkiClientV
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme};
 use std::sync::Arc;
 
-/// ALPN protocol of gRPC.
+/// ALPN protocol of HTTP/2, and so of gRPC.
 pub const ALPN_GRPC: &[u8] = b"h2";
 /// ALPN protocol of HTTP/1.1.
 pub const ALPN_HTTP: &[u8] = b"http/1.1";
@@ -86,16 +86,24 @@ pub fn client_config(
     Ok(Arc::new(config))
 }
 
+/// Creates the configuration of an HTTP client that trusts a CA.
+///
+/// # Errors
+/// Content without a CA certificate.
+pub fn client_config_from_ca(ca: &[u8]) -> Result<Arc<ClientConfig>, TlsError> {
+    client_config(roots(ca)?, None, None)
+}
+
 /// Creates the configuration of a gRPC client from a CA file and, optionally, the files of its certificate and key.
 ///
 /// # Errors
 /// A file that can't be read or parsed.
 pub fn client_config_from_files(
     ca: &FlagFile,
-    identity: Option<(&FlagFile, &FlagFile)>,
+    identity: Option<&IdentityFiles>,
 ) -> Result<Arc<ClientConfig>, TlsError> {
     let roots = roots(&ca.read()?.bytes).map_err(|error| ca.error(error))?;
-    let identity = identity.map(|(cert, key)| Identity::parse(&cert.read()?, &key.read()?)).transpose()?;
+    let identity = identity.map(IdentityFiles::read).transpose()?;
     client_config(roots, identity, Some(ALPN_GRPC))
 }
 

@@ -86,7 +86,7 @@ pub fn registration(message: wire::RegisterRequest, cluster_id: u128) -> Result<
     }
 }
 
-/// Converts a report. Invalid entries of the update are dropped and counted.
+/// Converts a report to the delta that is logged. Invalid entries of its update are dropped and counted.
 ///
 /// # Errors
 /// A field is missing or invalid.
@@ -174,7 +174,8 @@ fn convert_removal(message: wire::RemovedPrefixes) -> Result<RemovedHashes, Inva
     Ok(RemovedHashes { adapter: adapter_id.into(), hashes })
 }
 
-/// Converts an update by the rules of ReportCacheState. The update's own timestamp is ignored.
+/// Converts an update by the rules of ReportCacheState. The update's own timestamp is ignored, and so is its
+/// hash scheme unless it has a valid entry.
 ///
 /// [`ingest::Report`] only accepts encoded messages and converts them in parts, so this function encodes the update
 /// again and joins the parts.

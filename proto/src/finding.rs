@@ -69,7 +69,7 @@ pub struct Finding {
     pub code: Code,
     /// What is wrong.
     pub problem: String,
-    /// What the operator should do; empty if there is no advice.
+    /// What the operator should do. As in the protobuf message and in JSON, it is always present but may be empty.
     pub fix: String,
     /// True if `problem` may name tenants, engines or files, so that callers without a token must not see it.
     pub is_private: bool,

@@ -1,7 +1,7 @@
-//! Conversion of updates and events to deltas of the log. Invalid items of a message are dropped and counted by
+//! Conversion of reports and events to deltas of the log. Invalid items of a message are dropped and counted by
 //! [`DropReason`]; the rest is applied. The index relies on these checks.
 //!
-//! An *entry* of an update has a *chain* of block hashes, a *single* prefix hash, or both. Consecutive entries may be
+//! An *entry* of a report has a *chain* of block hashes, a *single* prefix hash, or both. Consecutive entries may be
 //! merged into one [`EntryGroup`]. A large message is converted in *parts*, each of which becomes one [`Update`].
 //!
 //! Messages for [`RESERVED_TENANT`], the tenant of the self-test, are ignored without being counted.
@@ -18,17 +18,17 @@ use std::ops::Range;
 use std::sync::Arc;
 use strum::{EnumCount, IntoStaticStr, VariantArray};
 
-/// Reason for which an update, event or entry was dropped.
+/// Reason for which a report, event or entry was dropped.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, EnumCount, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum DropReason {
-    /// An update or event has no replica_id.
+    /// A report or event has no replica_id.
     EmptyReplica,
-    /// An update or event has no tenant_id.
+    /// A report or event has no tenant_id.
     EmptyTenant,
-    /// An update or event has no model_id.
+    /// A report or event has no model_id.
     EmptyModel,
-    /// The update of an entry has no hash_scheme.
+    /// The report of an entry has no hash_scheme.
     EmptyScheme,
     /// An id is longer than [`MAX_ID_BYTES`].
     IdTooLong,
@@ -141,14 +141,19 @@ impl Report {
         })
     }
 
-    /// Tenant of the report.
+    /// Returns the tenant id, which has not been validated.
     pub fn tenant(&self) -> &str {
         &self.fields.tenant_id
     }
 
-    /// Returns the tenant, model and replica ids, which have not been validated.
-    pub fn ids(&self) -> (&str, &str, &str) {
-        (&self.fields.tenant_id, &self.fields.model_id, &self.fields.replica_id)
+    /// Returns the model id, which has not been validated.
+    pub fn model(&self) -> &str {
+        &self.fields.model_id
+    }
+
+    /// Returns the replica id, which has not been validated.
+    pub fn replica(&self) -> &str {
+        &self.fields.replica_id
     }
 
     /// True once the whole message is converted.
@@ -203,13 +208,11 @@ impl Report {
         while let Some(encoded) = self.next_entry()? {
             let group_count_before = groups.len();
             let last_group_bytes_before = groups.last().map_or(0, EntryGroup::estimated_bytes);
-            let added = match scheme_check {
-                Ok(()) => match decode_entry(encoded)? {
-                    Some(entry) => add_entry(&mut groups, &entry, &self.default_adapter, drops),
-                    None => Err(DropReason::ChainTooLong),
-                },
+            let entry = match scheme_check {
+                Ok(()) => decode_entry_within_limit(encoded)?.ok_or(DropReason::ChainTooLong),
                 Err(reason) => Err(reason),
             };
+            let added = entry.and_then(|entry| add_entry(&mut groups, &entry, &self.default_adapter, drops));
             if let Err(reason) = added {
                 drops.increment(reason);
             }
@@ -302,7 +305,7 @@ pub fn event(message: wire::CacheEvent, drops: &mut DropCounts) -> Option<Event>
 
 /// Decodes an entry. Returns `None` as soon as its chain is too long, because a decoded hash can take 16 times its
 /// encoded size.
-fn decode_entry(mut encoded: Bytes) -> Result<Option<wire::PrefixEntry>, DecodeError> {
+fn decode_entry_within_limit(mut encoded: Bytes) -> Result<Option<wire::PrefixEntry>, DecodeError> {
     let mut entry = wire::PrefixEntry::default();
     while encoded.has_remaining() {
         let (tag, wire_type) = decode_key(&mut encoded)?;

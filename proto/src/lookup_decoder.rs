@@ -16,8 +16,12 @@ const PART_STEPS: usize = 1_024;
 /// encoded bytes takes 32 bytes when decoded. It allows a hash and a token count for each block of the longest chain,
 /// and 64 other fields.
 const MAX_FIELDS: usize = 2 * MAX_CHAIN_BLOCKS + 64;
-/// Field numbers of `block_token_counts` and `token_ids`, which pack any number of values into one field.
-const PACKED_FIELDS: [u32; 2] = [8, 9];
+/// Number of the field `block_token_counts`.
+const TOKEN_COUNTS_FIELD: u32 = 8;
+/// Number of the field `token_ids`.
+const TOKEN_IDS_FIELD: u32 = 9;
+/// The fields that pack any number of values.
+const PACKED_FIELDS: [u32; 2] = [TOKEN_COUNTS_FIELD, TOKEN_IDS_FIELD];
 
 /// LookupRoute message as the server receives it.
 #[derive(Debug)]
@@ -44,12 +48,12 @@ pub struct LookupDecoder {
     decoded: LookupRouteRequest,
     /// The fields that aren't decoded yet.
     rest: Bytes,
-    /// The packed field that is being decoded. Once its values run out, decoding continues with `rest`.
-    packed: PackedField,
+    /// The latest packed field. Once its values run out, decoding continues with `rest`.
+    packed: Option<PackedField>,
     fields_left: usize,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct PackedField {
     number: u32,
     /// The values that aren't decoded yet.
@@ -58,13 +62,12 @@ struct PackedField {
 
 impl LookupDecoder {
     fn new(message: Bytes) -> Self {
-        let packed = PackedField::default();
-        Self { decoded: LookupRouteRequest::default(), rest: message, packed, fields_left: MAX_FIELDS }
+        Self { decoded: LookupRouteRequest::default(), rest: message, packed: None, fields_left: MAX_FIELDS }
     }
 
     /// Returns the number of bytes that aren't decoded yet.
     pub fn remaining_bytes(&self) -> usize {
-        self.rest.len() + self.packed.values.len()
+        self.rest.len() + self.packed.as_ref().map_or(0, |packed| packed.values.len())
     }
 
     /// Decodes the next part. Returns the message after the last part, and must not be called again then.
@@ -73,8 +76,9 @@ impl LookupDecoder {
     /// The bytes are not a valid message of this type.
     pub fn decode_part(&mut self) -> Result<Option<LookupRouteRequest>, DecodeError> {
         for _ in 0..PART_STEPS {
-            let PackedField { number, values } = &mut self.packed;
-            if !values.is_empty() {
+            if let Some(PackedField { number, values }) = &mut self.packed
+                && !values.is_empty()
+            {
                 self.decoded.merge_field(*number, WireType::Varint, values, DecodeContext::default())?;
             } else if self.rest.is_empty() || self.fields_left == 0 {
                 return Ok(Some(std::mem::take(&mut self.decoded)));
@@ -95,7 +99,7 @@ impl LookupDecoder {
             // For a truncated field, prost returns the error below.
             if length <= values.len() {
                 self.rest = values.split_off(length);
-                self.packed = PackedField { number, values };
+                self.packed = Some(PackedField { number, values });
                 return Ok(());
             }
         }

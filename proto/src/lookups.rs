@@ -3,6 +3,7 @@
 use crate::{engines, inferencecache as wire};
 use bytes::Bytes;
 use prefixd_index::{AnswerRef, CacheState, LookupRequest, Prompt, Reason, ScoreRef};
+use std::num::NonZeroU32;
 
 /// Converts a lookup request. Its prompt is [`Prompt::Untokenized`] if it has more than `max_tokens` token ids, or only
 /// a text; usable token ids are passed in a field of their own. The index ignores the prompt if there are hashes.
@@ -34,14 +35,14 @@ pub struct LookupReply<'a> {
     pub adapter: &'a str,
     /// Duration of the call in microseconds.
     pub latency_us: i64,
-    /// The field `max_replicas` of the request, in which 0 means no limit.
-    pub max_replicas: u32,
+    /// Maximum number of replicas in the response, if the request sets a limit.
+    pub max_replicas: Option<NonZeroU32>,
 }
 
 impl LookupReply<'_> {
     /// Returns the reply to a lookup that timed out before its message was read.
     pub fn timed_out() -> Self {
-        Self { answer: Err(Reason::Timeout), adapter: "", latency_us: 0, max_replicas: 0 }
+        Self { answer: Err(Reason::Timeout), adapter: "", latency_us: 0, max_replicas: None }
     }
 
     /// Converts the result to a response.
@@ -50,7 +51,7 @@ impl LookupReply<'_> {
         match self.answer {
             Ok(answer) => {
                 response.reason_code = answer.reason.as_str().to_owned();
-                let limit = if self.max_replicas == 0 { usize::MAX } else { self.max_replicas as usize };
+                let limit = self.max_replicas.map_or(usize::MAX, |limit| limit.get() as usize);
                 response.replica_scores.reserve(answer.len().min(limit));
                 response.replica_scores.extend(answer.scores().take(limit).map(score_to_wire));
                 if answer.adapter_echo {
@@ -134,7 +135,7 @@ mod tests {
                 answer: Ok(answer),
                 adapter: &message.adapter_id,
                 latency_us: 7,
-                max_replicas: message.max_replicas,
+                max_replicas: NonZeroU32::new(message.max_replicas),
             }
             .message()
         })
@@ -182,8 +183,7 @@ mod tests {
     #[test]
     fn omits_the_adapter_if_there_is_no_answer() {
         let response =
-            LookupReply { answer: Err(Reason::Timeout), adapter: "sql", latency_us: 0, max_replicas: ALL_REPLICAS }
-                .message();
+            LookupReply { answer: Err(Reason::Timeout), adapter: "sql", latency_us: 0, max_replicas: None }.message();
         assert_eq!(response.reason_code, "TIMEOUT");
         assert_eq!(response.adapter_id, "");
     }

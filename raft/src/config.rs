@@ -112,7 +112,7 @@ impl Limits {
     }
 
     /// Size of the largest index that keeps answering lookups while a snapshot is loaded beside it.
-    pub(crate) fn second_index_bytes(&self) -> u64 {
+    pub(crate) fn max_kept_index_bytes(&self) -> u64 {
         self.memory_bytes as u64 / 5
     }
 }

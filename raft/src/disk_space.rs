@@ -36,7 +36,7 @@ fn is_below_threshold(was_low: bool, free_bytes: u64, reserve_bytes: u64) -> boo
 pub(crate) struct LogFailures {
     pub(crate) count: u64,
     /// The description of the latest failure, for operators.
-    pub(crate) last_message: String,
+    pub(crate) last_message: Option<String>,
 }
 
 /// Free space of the disk as last measured, and the log's failures on a full disk.
@@ -98,7 +98,7 @@ impl DiskSpace {
     pub(crate) fn record_disk_full(&self, why: String) {
         self.log_failures.send_modify(|failures| {
             failures.count += 1;
-            failures.last_message = why;
+            failures.last_message = Some(why);
         });
     }
 
@@ -125,7 +125,7 @@ impl DiskSpace {
     }
 
     /// Number of failures from which the log has recovered by being reopened.
-    pub(crate) fn reopenings(&self) -> u64 {
+    pub(crate) fn recovered_failures(&self) -> u64 {
         self.recovered_failures.load(SeqCst)
     }
 
@@ -178,10 +178,10 @@ impl DiskSpace {
                 self.reserve_bytes(),
                 resume_free_bytes(self.reserve_bytes())
             )),
-            DiskCondition::Reopening => Some(format!(
-                "the disk was full and the log is being reopened: {}",
-                self.log_failures.borrow().last_message
-            )),
+            DiskCondition::Reopening => {
+                let why = self.log_failures().last_message?;
+                Some(format!("the disk was full and the log is being reopened: {why}"))
+            }
         }
     }
 }
@@ -234,6 +234,6 @@ mod tests {
         disk.record_reopened(2);
         assert!(disk.update(200, 100), "the disk is no longer low");
         assert_eq!(disk.condition(), DiskCondition::Ok);
-        assert_eq!(disk.reopenings(), 2);
+        assert_eq!(disk.recovered_failures(), 2);
     }
 }

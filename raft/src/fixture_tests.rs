@@ -330,7 +330,7 @@ fn snapshot_formats() -> Vec<Format> {
         membership: entry_codec::encode_members(Some(LogPos { term: 2, index: 4 }), &membership()).unwrap(),
         records: 3,
         digest: 0xd1,
-        taken_at_us: 1_700_000_000_000_000,
+        time_us: 1_700_000_000_000_000,
     };
     let bytes = crate::state::snapshot_codec::encode_manifest(&manifest).unwrap();
     formats.push(format_of("snapshot-manifest", bytes, move |bytes| {

@@ -1,5 +1,4 @@
-//! Status and metrics of a node, as plain values. They are exported as gauges and protobuf fields, which is why some
-//! absent values are 0.
+//! Status and metrics of a node, as plain values.
 
 use prefixd_index::EvictionCounts;
 use prefixd_proto::admin::MemberStatus;
@@ -94,22 +93,22 @@ pub struct NodeStatus {
     pub committed_index: u64,
     /// Highest index applied to the state.
     pub applied_index: u64,
-    /// Log index of the newest snapshot; 0 for none.
-    pub snapshot_index: u64,
-    /// Highest index purged from the log; 0 for none.
-    pub purged_index: u64,
+    /// Log index of the newest snapshot, if there is one.
+    pub snapshot_index: Option<u64>,
+    /// Highest index purged from the log, if any.
+    pub purged_index: Option<u64>,
     /// Size of the log files in bytes.
     pub log_bytes: u64,
-    /// Microseconds that the current write of the log has taken so far; 0 when none is in progress.
-    pub log_write_pending_us: u64,
+    /// Microseconds that the current write of the log has taken so far; `None` while the log is idle.
+    pub log_write_pending_us: Option<u64>,
     /// Number of pauses of this process longer than the shortest election timeout, since the start.
     pub process_stalls: u64,
     /// Size of the newest snapshot in bytes.
     pub snapshot_bytes: u64,
     /// Growth of the log since the newest snapshot. The next snapshot is due at 1.0.
     pub log_growth: f64,
-    /// Estimated capacity of the index in entries of the current average size; 0 for no limit.
-    pub max_entries: u64,
+    /// Estimated capacity of the index in entries of the current average size; `None` for no limit.
+    pub max_entries: Option<u64>,
     /// Age of the newest snapshot in seconds; `None` for no snapshot.
     pub snapshot_age_seconds: Option<u64>,
     /// Digest of the state at `applied_index`.
@@ -130,7 +129,7 @@ pub struct NodeStatus {
     pub queue_bytes: u64,
     /// Free bytes of the data directory's file system.
     pub disk_free_bytes: u64,
-    /// Free bytes below which this node rejects writes; 0 for no reserve.
+    /// Free bytes below which this node rejects writes.
     pub disk_reserve_bytes: u64,
     /// Condition of the disk.
     pub disk_condition: DiskCondition,

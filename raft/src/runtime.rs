@@ -1,7 +1,9 @@
 //! The environment of a node: clocks, timers, tasks, random numbers and memory use. Code that also runs in the
 //! simulation must access it through [`Runtime`].
 
+use std::any::Any;
 use std::future::Future;
+use std::io;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
@@ -15,7 +17,7 @@ pub(crate) trait Runtime: Send + Sync + 'static {
 
     /// Returns the time in microseconds by which queued reports are scheduled, or `None` if this node doesn't queue
     /// reports. Nodes whose clocks agree send their reports together, so that the reports share a log entry.
-    fn queued_reports_clock_us(&self) -> Option<u64> {
+    fn send_schedule_clock_us(&self) -> Option<u64> {
         None
     }
 
@@ -54,6 +56,25 @@ fn parse_resident_bytes(status: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     kib.checked_mul(1_024)
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("a blocking call failed: {0}")]
+struct BlockingCallFailed(#[source] tokio::task::JoinError);
+
+/// Runs a blocking function outside of the async threads.
+pub(crate) async fn blocking<T: Send + 'static>(
+    call: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(call).await.map_err(|error| io::Error::other(BlockingCallFailed(error)))?
+}
+
+/// Returns the message of a caught panic, which is empty if the payload isn't a string.
+pub(crate) fn panic_message(payload: &(dyn Any + Send)) -> &str {
+    match payload.downcast_ref::<String>() {
+        Some(message) => message.as_str(),
+        None => payload.downcast_ref::<&str>().copied().unwrap_or_default(),
+    }
 }
 
 /// Timer of a background loop, which ends when the node stops.

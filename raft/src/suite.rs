@@ -139,7 +139,7 @@ async fn restarts_on_the_same_data_directory_with_its_entries() {
     let node = started(dir.path()).await;
     ready(&node).await;
     assert_eq!((node.totals().entries, node.status().incarnation), (1, 2));
-    assert_eq!(node.latest_digest().unwrap().1, before);
+    assert_eq!(node.latest_digest().unwrap().digest, before);
     node.stop().await;
 }
 

@@ -137,13 +137,21 @@ pub(crate) fn vote_from_wire(vote: Option<wire::Ballot>) -> Option<RaftVote> {
     raft_vote(Vote { term: vote.term, voted_for: vote.voted_for, committed: vote.committed })
 }
 
+pub(crate) fn pos_from_wire(pos: Option<wire::LogPos>) -> Option<LogPos> {
+    pos.map(|pos| LogPos { term: pos.term, index: pos.index })
+}
+
+pub(crate) fn pos_to_wire(pos: Option<LogPos>) -> Option<wire::LogPos> {
+    pos.map(|pos| wire::LogPos { term: pos.term, index: pos.index })
+}
+
 pub(crate) fn log_id_to_wire(id: &LogId) -> wire::LogPos {
     let pos = log_pos(id);
     wire::LogPos { term: pos.term, index: pos.index }
 }
 
 pub(crate) fn log_id_from_wire(pos: Option<wire::LogPos>) -> Option<LogId> {
-    pos.map(|pos| log_id(LogPos { term: pos.term, index: pos.index }))
+    pos_from_wire(pos).map(log_id)
 }
 
 /// All members, learners included, sorted by name.

@@ -50,32 +50,34 @@ struct StartupStep {
 #[derive(Debug)]
 pub struct Sample {
     /// Value of the cluster header in responses: the id in hexadecimal. A node without a cluster sends it empty.
-    pub cluster: HeaderValue,
+    pub cluster_header: HeaderValue,
     /// Time since the node first became ready; `None` until then.
     pub ready_for: Option<Duration>,
     /// True if the node can't write: it [has a disk problem](Node::has_disk_problem), or has left its data directory to
     /// the new process of an upgrade.
     pub is_read_only: bool,
-    leader_silence: Duration,
+    /// `None` for a sole voter, which never loses contact, however old the sample is.
+    leader_silence: Option<Duration>,
     taken_at: Instant,
 }
 
 impl Sample {
     fn take(node: &Node, ready_for: Option<Duration>) -> Self {
+        // Hexadecimal digits are always a valid header value.
         let cluster = node.cluster_id().and_then(|id| format!("{id:032x}").parse().ok());
         Self {
-            cluster: cluster.unwrap_or_else(|| HeaderValue::from_static("")),
+            cluster_header: cluster.unwrap_or_else(|| HeaderValue::from_static("")),
             ready_for,
             is_read_only: node.has_disk_problem(),
-            leader_silence: node.leader_silence(),
+            // A sole voter reports zero.
+            leader_silence: Some(node.leader_silence()).filter(|silence| !silence.is_zero()),
             taken_at: Instant::now(),
         }
     }
 
     /// Returns [`Node::leader_silence`], extrapolated to the present.
     pub fn leader_silence(&self) -> Duration {
-        // A sole voter reports zero. It never loses contact, however old the sample is.
-        if self.leader_silence.is_zero() { Duration::ZERO } else { self.leader_silence + self.taken_at.elapsed() }
+        self.leader_silence.map_or(Duration::ZERO, |silence| silence + self.taken_at.elapsed())
     }
 }
 

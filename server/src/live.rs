@@ -78,7 +78,8 @@ impl IndexLiveState {
             stats.client_version.clear();
         }
         let message = Heartbeat { heartbeat: Some(heartbeat), age_us: 0 };
-        if self.apply_heartbeat(&message) {
+        let is_registered = self.apply_heartbeat(&message);
+        if is_registered {
             self.outbox.publish(|| encode(Kind::Heartbeat(message)));
         }
     }
@@ -107,6 +108,7 @@ impl IndexLiveState {
         let update = IndexUpdate::decode(frame)?;
         match update.kind {
             Some(Kind::Synced(_)) => return Ok(true),
+            // The heartbeats of other processes aren't published again, so the result doesn't matter.
             Some(Kind::Heartbeat(message)) => _ = self.apply_heartbeat(&message),
             Some(Kind::Gaps(gaps)) => self.gaps.add_notable(gaps, Instant::now()),
             None => {}
@@ -119,14 +121,15 @@ impl IndexLiveState {
         // Subscribes before the snapshot is taken, so that no update is lost in between.
         let updates = self.outbox.subscribe().boxed();
         let node = self.node.clone();
+        let encode_all = move || encode_heartbeats(&node);
         // If the task panics, the peer learns of each engine from its next heartbeat.
-        let snapshot = async move { tokio::task::spawn_blocking(move || snapshot(&node)).await.unwrap_or_default() };
+        let snapshot = async move { tokio::task::spawn_blocking(encode_all).await.unwrap_or_default() };
         stream::once(snapshot).flat_map(stream::iter).chain(merge(updates, extension_frames)).boxed()
     }
 }
 
 /// Encodes the latest heartbeat of each engine. Blocking.
-fn snapshot(node: &Node) -> Vec<Bytes> {
+fn encode_heartbeats(node: &Node) -> Vec<Bytes> {
     let now_us = node.now_us();
     let mut frames = Vec::new();
     for (id, heartbeat) in node.view().heartbeats() {

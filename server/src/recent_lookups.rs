@@ -11,6 +11,7 @@ use prefixd_index::engine::Registration;
 use prefixd_index::limits::{MAX_BLOCK_SIZES, MAX_CHAIN_BLOCKS};
 use prefixd_index::{LookupRequest, Prompt, fingerprint};
 use std::collections::{BTreeMap, VecDeque};
+use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -40,9 +41,9 @@ pub struct RecentPrompt {
 struct Scope {
     model: String,
     scheme: String,
-    /// Block size from the registration, which has 0 until the engine sends its first event. Until then, only
-    /// lookups that bring their own hashes are remembered.
-    block_tokens: u32,
+    /// Block size; `None` until the engine sends its first event. Until then, only lookups that bring their own
+    /// hashes are remembered.
+    block_tokens: Option<NonZeroU32>,
 }
 
 impl Scope {
@@ -50,7 +51,7 @@ impl Scope {
         Self {
             model: engine.id.model.clone(),
             scheme: engine.info.scheme.clone(),
-            block_tokens: engine.info.block_tokens,
+            block_tokens: NonZeroU32::new(engine.info.block_tokens),
         }
     }
 
@@ -243,17 +244,18 @@ fn max_bytes_per_tenant(tenants: usize) -> usize {
 
 /// Returns the prefix hash of each block of a request, from the first source that it has: its block hashes (up to
 /// the first that doesn't have the 8 bytes of a [`fingerprint`]), its token ids, or its tokenized prompt.
-fn prefix_hashes<B: AsRef<[u8]>>(request: &LookupRequest<'_, B>, block_tokens: u32) -> Vec<u64> {
+fn prefix_hashes<B: AsRef<[u8]>>(request: &LookupRequest<'_, B>, block_tokens: Option<NonZeroU32>) -> Vec<u64> {
     if !request.block_hashes.is_empty() {
         let hashes = request.block_hashes.iter().map_while(|hash| hash.as_ref().try_into().ok());
         return hashes.map(u64::from_be_bytes).take(MAX_CHAIN_BLOCKS).collect();
     }
+    let Some(block_tokens) = block_tokens else { return Vec::new() };
     let tokens = match request.prompt {
         Prompt::Tokens(tokens) if request.token_ids.is_empty() => tokens,
         _ => request.token_ids,
     };
     let root = (!request.cache_salt.is_empty()).then(|| fingerprint::salt_root(request.cache_salt));
-    fingerprint::chain_from(root, tokens, block_tokens as usize).take(MAX_CHAIN_BLOCKS).collect()
+    fingerprint::chain_from(root, tokens, block_tokens.get() as usize).take(MAX_CHAIN_BLOCKS).collect()
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use crate::print;
 use anyhow::{Result, anyhow, bail};
 use clap::Parser;
 use prefixd_net::tls::ClientTls;
-use prefixd_net::{FlagFile, client_config_from_files};
+use prefixd_net::{FlagFile, IdentityFiles, client_config_from_files};
 use prefixd_raft::recover::{DiskSummary, SurvivingDisk};
 use prefixd_raft::{Peer, RecoveryAssessment};
 use prefixd_server::config::parse;
@@ -85,7 +85,7 @@ impl Args {
         let file = |flag, path: &PathBuf| FlagFile { flag, path: path.clone() };
         let cert = file("node-tls-cert-file", cert);
         let key = file("node-tls-key-file", key);
-        let config = client_config_from_files(&file("node-tls-ca-file", ca), Some((&cert, &key)))?;
+        let config = client_config_from_files(&file("node-tls-ca-file", ca), Some(&IdentityFiles { cert, key }))?;
         Ok(Some(Arc::new(move || config.clone())))
     }
 }
@@ -102,7 +102,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     }
     let answers = disk.ask_members(&peers, &args.lost, tls).await?;
     let (assessment, confirmed) = match disk.assess(&answers) {
-        RecoveryAssessment::Refuse(reason) => bail!(reason),
+        RecoveryAssessment::Pointless(reason) => bail!(reason),
         RecoveryAssessment::Unsafe(reason) if !args.beside_a_living_cluster => bail!(reason),
         RecoveryAssessment::Unsafe(reason) => (reason, true),
         RecoveryAssessment::Lost(reason) => (reason, args.yes),
@@ -154,7 +154,7 @@ fn describe(summary: &DiskSummary) -> String {
         summary.node_name,
         summary.node_id,
         members.join(", "),
-        summary.committed,
+        summary.committed.unwrap_or(0),
         summary.entries,
         summary.digest
     )
@@ -203,7 +203,7 @@ mod tests {
             cluster_id: Some(5),
             members: Vec::new(),
             last: Some(LogPos { term: 3, index: 99 }),
-            committed: 98,
+            committed: Some(98),
             entries: 12,
             digest: 1,
         };

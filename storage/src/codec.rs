@@ -146,8 +146,10 @@ pub fn envelope_bytes(header: &[u8; HEADER_BYTES]) -> usize {
     body_bytes.saturating_add(OVERHEAD_BYTES)
 }
 
-/// Fails if the unknown version in `bytes` is a damaged readable version, which is the case if the trailing checksum
-/// fits one of `versions`. A wrong checksum alone proves nothing, because a later version may have another layout.
+/// Tells a damaged version field from a later version, for `bytes` whose version is not among `versions`.
+///
+/// Fails if the trailing checksum becomes right when the field is replaced with one of `versions`. A wrong checksum
+/// alone proves nothing, because a later version may have another layout.
 pub(crate) fn check_version_damage(versions: RangeInclusive<u16>, bytes: &[u8]) -> Result<(), ChecksumMismatch> {
     let Some((content, checksum)) = bytes.split_last_chunk::<CHECKSUM_BYTES>() else { return Ok(()) };
     let Some(after_version) = content.get(LENGTH_OFFSET..) else { return Ok(()) };
@@ -164,7 +166,8 @@ pub(crate) fn check_version_damage(versions: RangeInclusive<u16>, bytes: &[u8]) 
     Ok(())
 }
 
-/// Checks the magic and the version at the start of `bytes`, and returns the size of the whole envelope.
+/// Checks the magic and the version at the start of `bytes`, and returns the size of the whole envelope. Unless
+/// `bytes` is the whole envelope, a damaged version is reported as unsupported.
 pub(crate) fn check_header(magic: Magic, versions: RangeInclusive<u16>, bytes: &[u8]) -> Result<usize, CodecError> {
     let torn = || CodecError::Torn { found: bytes.len(), expected: OVERHEAD_BYTES };
     let found = *bytes.first_chunk::<MAGIC_BYTES>().ok_or_else(torn)?;
@@ -276,9 +279,11 @@ mod tests {
     #[test]
     fn limits_the_body_when_encoding_and_decoding() {
         let big = vec![1u8; 1000];
-        assert!(matches!(encode_within(MAGIC, 1, &big, 100), Err(CodecError::TooLarge { .. })));
+        let error = encode_within(MAGIC, 1, &big, 100).unwrap_err();
+        assert!(matches!(error, CodecError::TooLarge { limit: 100, .. }), "{error}");
         let bytes = encode(MAGIC, 1, &big).unwrap();
-        assert!(matches!(decode_within::<Vec<u8>>(MAGIC, 1..=1, &bytes, 100), Err(CodecError::TooLarge { .. })));
+        let error = decode_within::<Vec<u8>>(MAGIC, 1..=1, &bytes, 100).unwrap_err();
+        assert!(matches!(error, CodecError::TooLarge { limit: 100, .. }), "{error}");
     }
 
     #[test]

@@ -18,7 +18,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{FlockOperation, flock, statvfs};
+use rustix::fs::{FlockOperation, flock};
 
 use crate::atomic_file::{parent, remove_durably, sync_dir};
 use crate::failure::{FailureKind, kind_of};
@@ -28,9 +28,11 @@ use crate::rejected_dir::RejoinHelp;
 
 mod damaged;
 mod restoring;
+mod space;
 mod watch;
 
-pub use damaged::{count_damaged_dirs, move_damaged_files, stored_bytes};
+pub use damaged::{count_damaged_dirs, move_damaged_files};
+pub use space::{disk_free_bytes, stored_bytes};
 pub use watch::DataDirWatch;
 
 const LOCK_FILE_NAME: &str = "lock";
@@ -38,6 +40,17 @@ const IDENTITY_FILE_NAME: &str = "identity";
 const PROMISE_FILE_NAME: &str = "promise";
 const PEER_DISKS_FILE_NAME: &str = "peer_disks";
 const SNAPSHOTS_DIR_NAME: &str = "snapshots";
+
+/// The files of a node, in the order in which [`move_damaged_files`] moves them. The identity is last, so that a
+/// directory is refused as incomplete after an interruption, and not taken for an unused one.
+const NODE_FILE_NAMES: [&str; 6] = [
+    WITNESS_FILE_NAME,
+    STORE_FILE_NAME,
+    SNAPSHOTS_DIR_NAME,
+    PROMISE_FILE_NAME,
+    PEER_DISKS_FILE_NAME,
+    IDENTITY_FILE_NAME,
+];
 
 /// Path of the file with what a node knows of its peers' disks.
 pub fn peer_disks_path(data_dir: &Path) -> PathBuf {
@@ -68,7 +81,7 @@ pub struct Presence {
 
 impl Presence {
     /// Returns true for a directory that no node has used.
-    pub fn is_fresh(&self) -> bool {
+    pub fn is_unused(&self) -> bool {
         !self.identity
     }
 }
@@ -147,7 +160,7 @@ pub enum DirProblem {
     /// A node is to be loaded from a directory without an identity.
     #[error("the directory belongs to no node yet")]
     NotCreated,
-    /// The identity has disappeared since the directory was opened.
+    /// The identity has disappeared since the directory was opened. Raised by the Raft crate.
     #[error("the identity file is missing")]
     IdentityLost,
     /// The arguments of [`DataDir::create`] contradict each other.
@@ -183,7 +196,7 @@ impl DataDir {
     /// Opens and locks the directory, and creates it if it doesn't exist.
     ///
     /// # Errors
-    /// Another process has the lock, or the directory can't be used.
+    /// Another process has the lock, a file is missing, a restore is unfinished, or a system call fails.
     pub fn open(path: &Path) -> Result<DataDir, DataDirError> {
         restoring::refuse_unfinished(path)?;
         let snapshots = path.join(SNAPSHOTS_DIR_NAME);
@@ -342,15 +355,6 @@ fn take_lock(path: &Path) -> Result<File, DataDirError> {
         errno => io_error(errno.into()),
     })?;
     Ok(lock)
-}
-
-/// Returns the free bytes of the file system of `path`, without those reserved for root.
-///
-/// # Errors
-/// The file system can't be queried.
-pub fn disk_free_bytes(path: &Path) -> io::Result<u64> {
-    let stat = statvfs(path)?;
-    Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
 #[cfg(test)]

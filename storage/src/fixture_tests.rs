@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::data_dir::DataDir;
-use crate::identity::{Identity, Promise};
+use crate::identity::{Identity, Promise, PromisedMember};
 use crate::log::{LogOptions, LogPos, LogRecord, LogState, LogStore, Vote};
 use crate::snapshot::{SnapshotManifest, SnapshotStore};
 
@@ -22,7 +22,8 @@ fn identity() -> Identity {
 }
 
 fn promise() -> Promise {
-    Promise { cluster_id: 0xc1, members: vec![("node-0".into(), 42), ("node-1".into(), 43)] }
+    let member = |name: &str, node_id| PromisedMember { name: name.into(), node_id };
+    Promise { cluster_id: 0xc1, members: vec![member("node-0", 42), member("node-1", 43)] }
 }
 
 fn pos(index: u64) -> LogPos {
@@ -49,7 +50,7 @@ fn manifest() -> SnapshotManifest {
         membership: b"membership".to_vec(),
         records: 3,
         digest: 0xd1,
-        taken_at_us: 1_700_000_000_000_000,
+        time_us: 1_700_000_000_000_000,
     }
 }
 

@@ -1,7 +1,7 @@
 //! The small files that tie a node to its cluster: its [`Identity`], the [`Promise`] that it may make during bootstrap,
 //! and [`PeerDisks`], the latest known state of its peers' disks. Each file is replaced atomically.
 //!
-//! A *disk* is the data directory of one node.
+//! A *disk* is the data directory of one node. The order of the fields of each struct is part of the file format.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -40,8 +40,17 @@ pub struct Identity {
 pub struct Promise {
     /// Id of the future cluster.
     pub cluster_id: u128,
-    /// Name and node id of each first member, sorted by name.
-    pub members: Vec<(String, u64)>,
+    /// Initial members, sorted by name.
+    pub members: Vec<PromisedMember>,
+}
+
+/// An initial member of a promised cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PromisedMember {
+    /// Name of the node.
+    pub name: String,
+    /// Its [`Identity::node_id`].
+    pub node_id: u64,
 }
 
 /// Record of the disks of a cluster, by which a node detects that a peer runs on an old copy of its disk.
@@ -128,7 +137,8 @@ fn remedy(path: &Path, error: &CodecError) -> String {
 }
 
 fn format_members(promise: &Promise) -> String {
-    let members: Vec<_> = promise.members.iter().map(|(name, id)| format!("{name}={id:016x}")).collect();
+    let members: Vec<_> =
+        promise.members.iter().map(|member| format!("{}={:016x}", member.name, member.node_id)).collect();
     members.join(",")
 }
 
@@ -176,8 +186,8 @@ impl Promise {
     /// # Errors
     /// The members are invalid, there is another promise, or the file can't be written or synced.
     pub fn make(&self, path: &Path) -> Result<(), IdentityError> {
-        let is_sorted_and_unique = self.members.is_sorted_by(|(name, _), (next_name, _)| name < next_name);
-        let has_zero_id = self.members.iter().any(|(_, node_id)| *node_id == 0);
+        let is_sorted_and_unique = self.members.is_sorted_by(|member, next| member.name < next.name);
+        let has_zero_id = self.members.iter().any(|member| member.node_id == 0);
         if self.members.is_empty() || !is_sorted_and_unique || has_zero_id {
             return Err(IdentityError::InvalidMembers { path: path.into() });
         }
@@ -241,8 +251,12 @@ mod tests {
         Identity { cluster_id: None, node_id: 77, incarnation: 1, store_uuid: 1 << 100, node_name: "node-0".into() }
     }
 
+    fn member(name: &str, node_id: u64) -> PromisedMember {
+        PromisedMember { name: name.into(), node_id }
+    }
+
     fn promise(cluster_id: u128) -> Promise {
-        Promise { cluster_id, members: vec![("a".into(), 1), ("b".into(), 2)] }
+        Promise { cluster_id, members: vec![member("a", 1), member("b", 2)] }
     }
 
     #[test]
@@ -311,7 +325,7 @@ mod tests {
     fn refuses_a_promise_with_unsorted_members() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("promise");
-        let unsorted = Promise { cluster_id: 1, members: vec![("b".into(), 2), ("a".into(), 1)] };
+        let unsorted = Promise { cluster_id: 1, members: vec![member("b", 2), member("a", 1)] };
         assert!(matches!(unsorted.make(&path), Err(IdentityError::InvalidMembers { .. })));
     }
 }

@@ -30,7 +30,7 @@ pub use data_dir::{
     peer_disks_path, stored_bytes,
 };
 pub use failure::{FailureKind, StorageFailure};
-pub use identity::{Identity, IdentityError, PeerDisk, PeerDisks, Promise};
+pub use identity::{Identity, IdentityError, PeerDisk, PeerDisks, Promise, PromisedMember};
 pub use log::{
     FaultHook, LogError, LogFile, LogOptions, LogPos, LogRecord, LogState, LogStats, LogStore, OnDurable, OpenError,
     RedbLog, Vote,

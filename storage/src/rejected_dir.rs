@@ -1,5 +1,5 @@
-//! Data directories that a node must not use any more. [`move_aside`] renames such a directory, and [`RejoinHelp`]
-//! tells an operator how to do so. Every error that refuses a directory ends with these instructions.
+//! A node *refuses* a data directory that may have lost acknowledged data. [`move_aside`] renames such a directory, and
+//! [`RejoinHelp`] tells an operator how to do so. Every error that refuses a directory ends with these instructions.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -30,6 +30,7 @@ impl RejoinHelp<'_> {
 
 impl fmt::Display for RejoinHelp<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The relative path will do if the working directory is unknown.
         let path = absolute_without_trailing_slash(self.0).unwrap_or_else(|_| self.0.to_owned());
         let dir = path.display().to_string();
         write!(f, "{HELP_START}, so this node must rejoin as a new member: stop it, ")?;
@@ -79,8 +80,8 @@ fn unused_name(dir: &str) -> String {
 
 /// Quotes a word for a POSIX shell if it needs it.
 fn shell_quote(word: &str) -> Cow<'_, str> {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+=:,@".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+=:,@".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) {
         return Cow::Borrowed(word);
     }
     Cow::Owned(format!("'{}'", word.replace('\'', r"'\''")))

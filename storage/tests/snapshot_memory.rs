@@ -56,13 +56,13 @@ fn a_snapshot_takes_little_memory_and_few_writes() {
         }
     });
     let manifest =
-        SnapshotManifest { cluster_id: 1, last: None, membership: Vec::new(), records, digest: 0, taken_at_us: 0 };
+        SnapshotManifest { cluster_id: 1, last: None, membership: Vec::new(), records, digest: 0, time_us: 0 };
     let generation = phase("finish", before_mib, || writer.seal(manifest).unwrap().publish().unwrap());
     let count = phase("read", before_mib, || {
         generation.records().unwrap().try_fold(0, |count, record| record.map(|_| count + 1)).unwrap()
     });
     assert_eq!(count, records);
-    println!("{} MiB of records, {} on disk", generation.record_bytes() >> 20, generation.bytes() >> 20);
+    println!("{} MiB of records, {} on disk", generation.record_bytes() >> 20, generation.disk_bytes() >> 20);
     let amplification = written_bytes() / generation.record_bytes() as f64;
     println!("{amplification:.2} bytes were written for each byte of the records");
     assert!(amplification <= MAX_WRITE_AMPLIFICATION);

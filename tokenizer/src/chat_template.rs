@@ -2,6 +2,7 @@
 
 use crate::jinja::{self, Clock};
 use crate::messages::{self, Message, TemplateSupport};
+use crate::model_files::SpecialToken;
 use crate::{Chat, RenderError};
 use minijinja::Environment;
 use minijinja::value::{Serde, Value};
@@ -27,16 +28,12 @@ pub(super) struct ChatTemplate {
 
 impl ChatTemplate {
     /// Compiles a template. The special tokens are its variables, such as `bos_token`.
-    pub(super) fn new(
-        source: &str,
-        special_tokens: &[(String, String)],
-        clock: Clock,
-    ) -> Result<Self, minijinja::Error> {
+    pub(super) fn new(source: &str, special_tokens: &[SpecialToken], clock: Clock) -> Result<Self, minijinja::Error> {
         let mut environment = jinja::environment();
         jinja::add_clock(&mut environment, clock);
         environment.set_fuel(Some(MAX_STEPS));
-        for (name, token) in special_tokens {
-            environment.add_global(name.clone(), token.clone());
+        for token in special_tokens {
+            environment.add_global(token.name.clone(), token.text.clone());
         }
         environment.add_template_owned(NAME, jinja::to_minijinja(source))?;
         let developer_role = source.contains("\"developer\"") || source.contains("'developer'");

@@ -51,8 +51,7 @@ impl LocalModel {
     /// The model has no template, or it can't render the chat.
     pub fn chat_tokens(&self, chat: &Chat<'_>) -> Result<Vec<u32>, RenderError> {
         // The template writes the special tokens itself.
-        let add_special_tokens = false;
-        self.encode(&self.render(chat)?, add_special_tokens)
+        self.encode(&self.render(chat)?)
     }
 
     /// Renders a chat into the model's input text.
@@ -66,17 +65,31 @@ impl LocalModel {
         if text.len() <= MAX_TEXT_BYTES { Ok(text) } else { Err(RenderError::TooLong(MAX_TEXT_BYTES)) }
     }
 
-    /// Returns the token ids of a text. `add_special_tokens` adds the tokens that frame a prompt, such as BOS.
+    /// Returns the token ids of a text, without adding any special tokens.
     ///
     /// # Errors
     /// The text has a word that is too long, or the tokenizer fails.
-    pub fn encode(&self, text: &str, add_special_tokens: bool) -> Result<Vec<u32>, RenderError> {
+    pub fn encode(&self, text: &str) -> Result<Vec<u32>, RenderError> {
+        let mut options = EncodeOptions::default();
+        options.add_special_tokens = false;
+        self.encode_with_options(text, options)
+    }
+
+    /// Like [`Self::encode`], but adds the special tokens that frame a prompt, such as BOS.
+    ///
+    /// # Errors
+    /// As for [`Self::encode`].
+    pub fn encode_with_special_tokens(&self, text: &str) -> Result<Vec<u32>, RenderError> {
+        let mut options = EncodeOptions::default();
+        options.add_special_tokens = true;
+        self.encode_with_options(text, options)
+    }
+
+    fn encode_with_options(&self, text: &str, mut options: EncodeOptions) -> Result<Vec<u32>, RenderError> {
         // Only aligned chunks are tested, so a word of less than twice the limit may pass.
         if text.as_bytes().chunks_exact(MAX_WORD_BYTES).any(may_be_one_word) {
             return Err(RenderError::TooLong(MAX_WORD_BYTES));
         }
-        let mut options = EncodeOptions::default();
-        options.add_special_tokens = add_special_tokens;
         // Some files have the padding and the truncation of a training run.
         options.padding = Override::Off;
         options.truncation = Override::Off;

@@ -16,12 +16,19 @@ pub(super) const DEFAULT_TEMPLATE: &str = "default";
 pub(super) struct ModelFiles {
     /// Sources of the templates by name.
     pub(super) templates: HashMap<String, String>,
-    /// Names and texts of the special tokens.
-    pub(super) special_tokens: Vec<(String, String)>,
+    pub(super) special_tokens: Vec<SpecialToken>,
+}
+
+/// A token that templates refer to by name.
+#[derive(Debug)]
+pub(super) struct SpecialToken {
+    /// Name of the variable, such as `bos_token`.
+    pub(super) name: String,
+    pub(super) text: String,
 }
 
 impl ModelFiles {
-    /// Reads the files of a folder. Each may be missing.
+    /// Reads the files of a folder. Each may be missing. If several define the same template, the first one wins.
     pub(super) fn read(folder: &Path) -> Result<Self, LoadError> {
         let mut files = Self::default();
         files.add_template_file(DEFAULT_TEMPLATE, &folder.join("chat_template.jinja"))?;
@@ -73,7 +80,7 @@ impl ModelFiles {
             if name.ends_with("_token")
                 && let Some(text) = token.as_str().or_else(|| token["content"].as_str())
             {
-                self.special_tokens.push((name.clone(), text.to_owned()));
+                self.special_tokens.push(SpecialToken { name: name.clone(), text: text.to_owned() });
             }
         }
     }

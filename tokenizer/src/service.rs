@@ -98,11 +98,7 @@ impl Tokenizers {
         text: &str,
         deadline: Instant,
     ) -> Result<Vec<u32>, TokenizeError> {
-        let tokenize = |model: &LocalModel, text: &str| {
-            let add_special_tokens = true;
-            model.encode(text, add_special_tokens)
-        };
-        self.run(tenant, model, text, deadline, tokenize).await
+        self.run(tenant, model, text, deadline, LocalModel::encode_with_special_tokens).await
     }
 
     /// Runs `tokenize` on a worker, within the limits.
@@ -141,7 +137,9 @@ mod tests {
             TokenLimits { max_bytes: 2, max_concurrent: 1, timeout: Duration::ZERO, request_wait: Duration::ZERO };
         let with_limits = |limits| Tokenizers::new(LocalModels::load(dir.path()).unwrap(), limits);
         let later = Instant::now() + Duration::from_secs(60);
-        let without_threads = Tokenizers { workers: TextWorkers::with_threads(1, 0), ..with_limits(limits) };
+        let thread_count = 0;
+        let workers = TextWorkers::with_threads(limits.max_concurrent, thread_count);
+        let without_threads = Tokenizers { workers, ..with_limits(limits) };
         for (tokenizers, model, deadline, expected_count) in [
             (with_limits(limits), "m", later, Ok(3)),
             (with_limits(TokenLimits { max_bytes: 1, ..limits }), "m", later, Err(TokenizeError::TooLong)),

@@ -54,7 +54,7 @@ fn texts_and_token_ids_are_those_of_transformers() {
                 let ids = model.chat_tokens(&chat).unwrap();
                 assert_eq!(json!(ids), case["ids"], "{at}");
                 let pieces = model.pieces(text.unwrap_or_default(), 1);
-                let of_pieces: Vec<u32> = pieces.iter().flat_map(|piece| model.encode(piece, false).unwrap()).collect();
+                let of_pieces: Vec<u32> = pieces.iter().flat_map(|piece| model.encode(piece).unwrap()).collect();
                 assert_eq!(of_pieces, ids, "{at}: in {} pieces", pieces.len());
                 tokens += ids.len();
             }
@@ -158,7 +158,7 @@ fn a_vocabulary_may_lack_bytes() {
     std::fs::create_dir(dir.path().join("m")).unwrap();
     std::fs::write(dir.path().join("m/tokenizer.json"), tokenizer.to_string()).unwrap();
     let models = LocalModels::load(dir.path()).unwrap();
-    let encode = |text| models.get("m").unwrap().encode(text, false).ok();
+    let encode = |text| models.get("m").unwrap().encode(text).ok();
     // The engine's tokenizer drops such a byte too.
     assert_eq!((encode("aba"), encode("abc")), (Some(vec![2, 0]), Some(vec![2])));
 }

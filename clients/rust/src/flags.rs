@@ -2,7 +2,7 @@
 
 use crate::{Client, ClientConfig, Error};
 use prefixd_api::call_failure::CallFailure;
-use prefixd_net::{FileError, FlagFile, TlsError, client_config_from_files};
+use prefixd_net::{FileError, FlagFile, IdentityFiles, TlsError, client_config_from_files};
 use std::path::PathBuf;
 use std::time::Duration;
 use tonic::{Code, Status};
@@ -103,8 +103,9 @@ impl Target {
         }
         if let Some(ca) = FlagFile::optional("tls-ca", self.tls_ca.as_ref()) {
             let cert = FlagFile::optional("tls-cert", self.tls_cert.as_ref());
-            let identity = cert.zip(FlagFile::optional("tls-key", self.tls_key.as_ref()));
-            config.tls = Some(client_config_from_files(&ca, identity.as_ref().map(|(cert, key)| (cert, key)))?);
+            let key = FlagFile::optional("tls-key", self.tls_key.as_ref());
+            let identity = cert.zip(key).map(|(cert, key)| IdentityFiles { cert, key });
+            config.tls = Some(client_config_from_files(&ca, identity.as_ref())?);
         }
         if let Some(file) = FlagFile::optional("token-file", self.token_file.as_ref()) {
             let content = file.read()?;

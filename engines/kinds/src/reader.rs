@@ -75,7 +75,10 @@ impl PageReader<'_> {
             if !query.is_empty() {
                 request = request.query(query);
             }
-            requests.push(request.keep_alive(kind.profile().allows_keep_alive).max_bytes(self.max_bytes).send(TIMEOUT));
+            if !kind.profile().allows_keep_alive {
+                request = request.close_connection();
+            }
+            requests.push(request.max_bytes(self.max_bytes).send(TIMEOUT));
         }
         let responses = join_all(requests).await;
         let mut pages = Pages::default();

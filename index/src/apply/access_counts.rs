@@ -34,7 +34,7 @@ impl Index {
             let mut end = position + 1;
             while let Some(&(next_hash, next_count)) = accesses.peek()
                 && next_count == count
-                && self.store.is_at(slab, end, next_hash)
+                && self.store.has_hash_at(slab, end, next_hash)
             {
                 accesses.next();
                 end += 1;

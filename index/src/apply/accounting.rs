@@ -107,6 +107,6 @@ impl Index {
         if self.partitions[partition].entries == 0 {
             self.remove_partition(guard, partition);
         }
-        self.remove_if_empty(guard, replica);
+        self.remove_replica_if_empty(guard, replica);
     }
 }

@@ -137,11 +137,7 @@ impl Index {
         }
         while let Some(number) = self.block_sizes.changed_scopes.pop_first() {
             let Some(scope) = self.scopes.get(number) else { continue };
-            let mut ranked = self.block_sizes.ranked(number);
-            // Readers see a fixed number of atomics, in which 0 marks an unused place.
-            for size in &scope.shared.block_tokens {
-                size.set(ranked.next().map_or(0, u64::from));
-            }
+            scope.shared.set_inferred_block_sizes(self.block_sizes.ranked(number));
         }
     }
 

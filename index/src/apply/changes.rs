@@ -48,12 +48,17 @@ pub struct ChangedPrefix {
 /// Changes in the order in which they were made, which can differ between nodes.
 #[derive(Default)]
 pub struct RecordedChanges {
-    changes: Vec<(Arc<Replica>, Recorded)>,
+    changes: Vec<Record>,
     /// Number of changes, counting each hash separately.
     len: usize,
 }
 
-enum Recorded {
+struct Record {
+    replica: Arc<Replica>,
+    change: Change,
+}
+
+enum Change {
     Cleared,
     Updated,
     Prefixes { partition: Arc<Partition>, hashes: HashList, kind: ChangeKind },
@@ -61,7 +66,7 @@ enum Recorded {
 
 /// Net effect of all changes of a replica.
 #[derive(Default)]
-struct ReplicaChanges<'c> {
+struct NetChanges<'c> {
     is_cleared: bool,
     is_updated: bool,
     /// The last change of each prefix.
@@ -82,17 +87,17 @@ impl RecordedChanges {
     }
 
     pub(crate) fn record_cleared(&mut self, replica: &Arc<Replica>) {
-        self.push(replica, Recorded::Cleared, 1);
+        self.push(replica, Change::Cleared, 1);
     }
 
     pub(crate) fn record_updated(&mut self, replica: &Arc<Replica>) {
-        self.push(replica, Recorded::Updated, 1);
+        self.push(replica, Change::Updated, 1);
     }
 
     /// Records prefixes that a replica reported.
     pub(crate) fn record_added(&mut self, owner: &EntryOwner, blocks: &[Block<'_>]) {
         // The hashes of a `HashList` have one length.
-        for blocks in blocks.chunk_by(|(a, _), (b, _)| a.len() == b.len()) {
+        for blocks in blocks.chunk_by(|a, b| a.hash.len() == b.hash.len()) {
             self.push_prefixes(&owner.replica, &owner.partition, HashList::of_blocks(blocks), ChangeKind::Added);
         }
     }
@@ -110,13 +115,13 @@ impl RecordedChanges {
         kind: ChangeKind,
     ) {
         let len = hashes.len();
-        self.push(replica, Recorded::Prefixes { partition: Arc::clone(partition), hashes, kind }, len);
+        self.push(replica, Change::Prefixes { partition: Arc::clone(partition), hashes, kind }, len);
     }
 
     /// Records a change that counts as `len` changes. The self-test, which uses the reserved tenant, isn't recorded.
-    fn push(&mut self, replica: &Arc<Replica>, change: Recorded, len: usize) {
+    fn push(&mut self, replica: &Arc<Replica>, change: Change, len: usize) {
         if !replica.domain.tenant.is_reserved && len > 0 {
-            self.changes.push((Arc::clone(replica), change));
+            self.changes.push(Record { replica: Arc::clone(replica), change });
             self.len += len;
         }
     }
@@ -128,16 +133,16 @@ impl RecordedChanges {
 
     /// Memory in bytes of these changes, of their [sorted](Self::sorted) copy, and of the names that they keep alive.
     pub fn estimated_bytes(&self) -> usize {
-        let mut bytes = self.changes.capacity() * size_of::<(Arc<Replica>, Recorded)>();
+        let mut bytes = self.changes.capacity() * size_of::<Record>();
         bytes += self.len * size_of::<CacheChange>();
         // Consecutive changes usually share their names, which then count once.
         let mut last_replica = None;
         let mut last_partition = None;
-        for (replica, change) in &self.changes {
+        for Record { replica, change } in &self.changes {
             if last_replica.replace(Arc::as_ptr(replica)) != Some(Arc::as_ptr(replica)) {
                 bytes += replica.counted_bytes() as usize;
             }
-            let Recorded::Prefixes { partition, hashes, .. } = change else { continue };
+            let Change::Prefixes { partition, hashes, .. } = change else { continue };
             // The sorted copy has the hashes too.
             bytes += 2 * hashes.bytes();
             if last_partition.replace(partition.id) != Some(partition.id) {
@@ -155,14 +160,14 @@ impl RecordedChanges {
     /// Returns the net effect of all changes, with at most one change for each prefix of a replica. It is sorted by
     /// names and hashes, and is therefore the same on all nodes.
     pub fn sorted(&self) -> Vec<CacheChange> {
-        let mut replicas: BTreeMap<[&Arc<str>; 3], ReplicaChanges<'_>> = BTreeMap::new();
-        for (replica, change) in &self.changes {
+        let mut replicas: BTreeMap<[&Arc<str>; 3], NetChanges<'_>> = BTreeMap::new();
+        for Record { replica, change } in &self.changes {
             let names = [&replica.domain.tenant.name, &replica.domain.model, &replica.name];
             let result = replicas.entry(names).or_default();
             match change {
-                Recorded::Cleared => *result = ReplicaChanges { is_cleared: true, ..Default::default() },
-                Recorded::Updated => result.is_updated = true,
-                Recorded::Prefixes { partition, hashes, kind } => {
+                Change::Cleared => *result = NetChanges { is_cleared: true, ..Default::default() },
+                Change::Updated => result.is_updated = true,
+                Change::Prefixes { partition, hashes, kind } => {
                     for hash in hashes.iter() {
                         let key = PrefixKey { scheme: &partition.scheme, adapter: &partition.adapter, hash };
                         result.prefixes.insert(key, *kind);

@@ -1,7 +1,7 @@
-//! Removes and writes the blocks in a report of a registered engine. The result is the same as applying the blocks one
+//! Removes and writes the blocks in a delta of a registered engine. The result is the same as applying the blocks one
 //! by one, but they are grouped so that they occupy few slabs and change each slab only a few times.
 //!
-//! A group of a report has a *chain*, which begins a prompt, and *later blocks*, which continue prompts without naming
+//! A group of a delta has a *chain*, which begins a prompt, and *later blocks*, which continue prompts without naming
 //! their parents. A new later block is *unrelated* if no probable parent or child is found.
 //!
 //! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
@@ -26,8 +26,8 @@ const MIN_PACKED_BLOCKS: usize = 4;
 struct GroupWrite {
     owner: EntryOwner,
     attributes: EntryAttributes,
-    /// Low bits of the report's sequence number.
-    report_id: u32,
+    /// Low bits of the delta's sequence number.
+    delta_id: u32,
     /// Tokens of a block of the engine.
     block_tokens: i32,
 }
@@ -50,15 +50,15 @@ impl Index {
         self.split_crowded_slabs();
     }
 
-    /// Writes the blocks and stats of a report, then enforces the limits. `block_tokens` is the engine's block size.
+    /// Writes the blocks and stats of a delta, then enforces the limits. `block_tokens` is the engine's block size.
     pub(super) fn apply_engine_update(
         &mut self,
         guard: &CatalogGuard<'_>,
-        report: &EngineDelta,
+        delta: &EngineDelta,
         block_tokens: u32,
         applied: &mut Applied,
     ) {
-        let update = &report.update;
+        let update = &delta.update;
         if !self.admit_update(guard, update, applied) {
             return;
         }
@@ -66,7 +66,7 @@ impl Index {
         let block_tokens = i32::try_from(block_tokens).unwrap_or(0);
         let mut added = 0;
         for group in &update.entries {
-            added += self.write_group(guard, report, group, block_tokens, applied);
+            added += self.write_group(guard, delta, group, block_tokens, applied);
         }
         self.period.added = self.period.added.saturating_add(added);
         self.apply_stats(guard, update, effective_time_us(update.timestamp_us, self.time_us));
@@ -77,20 +77,21 @@ impl Index {
     fn write_group(
         &mut self,
         guard: &CatalogGuard<'_>,
-        report: &EngineDelta,
+        delta: &EngineDelta,
         group: &EntryGroup,
         block_tokens: i32,
         applied: &mut Applied,
     ) -> u64 {
-        if !is_valid_group(group) || !is_valid_name(&report.update.scheme) {
+        if !is_valid_group(group) || !is_valid_name(&delta.update.scheme) {
             applied.refused += 1;
             return 0;
         }
-        let chain: Vec<Block<'_>> = group.chain.iter().flat_map(|chain| chain.blocks()).collect();
+        let chain = group.chain.iter().flat_map(|chain| chain.blocks());
+        let chain: Vec<_> = chain.map(|(hash, tokens)| Block { hash, tokens }).collect();
         let mut later: Vec<Block<'_>> = Vec::with_capacity(group.singles.len());
         for (hash, tokens) in group.singles.iter() {
             if is_valid_single(hash, tokens) {
-                later.push((hash, tokens));
+                later.push(Block { hash, tokens });
             } else {
                 applied.refused += 1;
             }
@@ -98,12 +99,12 @@ impl Index {
         if chain.is_empty() && later.is_empty() {
             return 0;
         }
-        let Some(owner) = self.ensure_owner(guard, &report.update, &group.adapter, None) else { return 0 };
-        let seen_us = period::chain_seen_us(report.period_us, self.time_us);
+        let Some(owner) = self.ensure_owner(guard, &delta.update, &group.adapter, None) else { return 0 };
+        let seen_us = period::chain_seen_us(delta.period_us, self.time_us);
         let attributes = EntryAttributes { seen_us, tier: effective_tier(group), accesses: 0 };
-        let mut write = GroupWrite { owner, attributes, report_id: report.sequence as u32, block_tokens };
+        let mut write = GroupWrite { owner, attributes, delta_id: delta.sequence as u32, block_tokens };
         let mut added = self.write_consecutive(&write, &chain, None);
-        write.attributes.seen_us = period::later_blocks_seen_us(report.period_us, self.time_us);
+        write.attributes.seen_us = period::later_blocks_seen_us(delta.period_us, self.time_us);
         added += self.write_later_blocks(&write, &later);
         self.remove_owner_if_empty(guard, write.owner, &later, applied);
         added
@@ -113,17 +114,17 @@ impl Index {
     fn write_later_blocks(&mut self, write: &GroupWrite, blocks: &[Block<'_>]) -> u64 {
         let EntryOwner { replica, partition } = &write.owner;
         // Within a run, each block has the token count of a child of the preceding block.
-        let runs = || blocks.chunk_by(|(_, before), (_, tokens)| tokens - before == write.block_tokens);
-        for (hash, _) in runs().map(|run| run[0]) {
+        let runs = || blocks.chunk_by(|before, next| next.tokens - before.tokens == write.block_tokens);
+        for hash in runs().map(|run| run[0].hash) {
             self.store.prefetch(replica.domain.id, hash);
         }
         let mut added = 0;
         let mut unrelated = Vec::new();
         for run in runs() {
-            let (hash, tokens) = run[0];
+            let Block { hash, tokens } = run[0];
             let tail = self.replicas[replica.number].open_chains.take(partition.number, tokens - write.block_tokens);
-            if run.len() == 1 && tail.is_none() && self.find_key(&write.owner, hash).is_none() {
-                unrelated.push((hash, tokens));
+            if run.len() == 1 && tail.is_none() && self.find_hash(&write.owner, hash).is_none() {
+                unrelated.push(run[0]);
             } else {
                 added += self.write_consecutive(write, run, tail);
             }
@@ -133,17 +134,17 @@ impl Index {
 
     /// Writes new single blocks whose parents are unknown. Returns the number of new entries.
     fn write_unrelated_blocks(&mut self, write: &GroupWrite, mut unrelated: Vec<Block<'_>>) -> u64 {
-        // If a hash occurs several times in the report, its last occurrence wins. The sort must be stable.
+        // If a hash occurs several times in the delta, its last occurrence wins. The sort must be stable.
         unrelated.reverse();
-        unrelated.sort_by_key(|(hash, _)| *hash);
-        unrelated.dedup_by_key(|(hash, _)| *hash);
-        // A hash that exists by now was written by a later run of the report.
-        unrelated.retain(|(hash, _)| self.find_key(&write.owner, hash).is_none());
+        unrelated.sort_by_key(|block| block.hash);
+        unrelated.dedup_by_key(|block| block.hash);
+        // A hash that exists by now was written by a later run of the delta.
+        unrelated.retain(|block| self.find_hash(&write.owner, block.hash).is_none());
         if unrelated.len() < MIN_PACKED_BLOCKS {
             return unrelated.chunks(1).map(|block| self.write_consecutive(write, block, None)).sum();
         }
         // A span requires rising token counts, or equal counts with falling hashes.
-        unrelated.sort_unstable_by_key(|(hash, tokens)| (*tokens, Reverse(*hash)));
+        unrelated.sort_unstable_by_key(|block| (block.tokens, Reverse(block.hash)));
         self.changes.record_added(&write.owner, &unrelated);
         self.write(&write.owner, &unrelated, write.attributes, None)
     }
@@ -155,7 +156,7 @@ impl Index {
         }
         self.changes.record_added(&write.owner, blocks);
         let added = self.write(&write.owner, blocks, write.attributes, tail);
-        self.replicas[write.owner.replica.number].keep_chain_open(write.report_id);
+        self.replicas[write.owner.replica.number].keep_chain_open(write.delta_id);
         added
     }
 }

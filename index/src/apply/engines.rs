@@ -1,7 +1,7 @@
-//! Applies registrations and reports of engines. A replica is hidden from lookups exactly while its engine is
+//! Applies registrations and deltas of engines. A replica is hidden from lookups exactly while its engine is
 //! registered and *inactive*: silent or leaving.
 //!
-//! Each registration has a higher *epoch* than the registration that it replaces. Reports of other epochs are skipped.
+//! Each registration has a higher *epoch* than the registration that it replaces. Deltas of other epochs are skipped.
 
 use crate::applied::Applied;
 use crate::apply::Index;
@@ -57,45 +57,40 @@ impl Index {
     /// inactive longest, if there is one.
     fn make_room_for_engine(&mut self, tenant: &str) -> bool {
         let engines = self.tables.engines.load_full();
-        let limit = self.replica_limit().map_or(MAX_ENGINES, |limit| limit as usize);
+        let limit = self.meta.tenant_limits.replica_limit().map_or(MAX_ENGINES, |limit| limit as usize);
         // The first comparison usually avoids counting the tenant's engines.
         let tenant_has_room = engines.len() < limit || engines.of_tenant(tenant).count() < limit;
         if tenant_has_room && engines.len() < MAX_ENGINES {
             return true;
         }
-        let inactive = engines.of_tenant(tenant).filter(|engine| engine.is_hidden());
+        let inactive = engines.of_tenant(tenant).filter(|engine| !engine.is_active());
         let Some(oldest) = inactive.min_by_key(|engine| engine.state.load().last_report_us) else { return false };
         let tables = Arc::clone(&self.tables);
         self.remove_engines(&CatalogGuard::new(&tables), &[oldest]);
         true
     }
 
-    /// Applies a report of a registered engine.
-    pub(crate) fn apply_engine_report(
-        &mut self,
-        guard: &CatalogGuard<'_>,
-        report: &EngineDelta,
-        applied: &mut Applied,
-    ) {
-        let Some(shared) = self.engine(&report.replica_id()) else {
+    /// Applies a delta of a registered engine.
+    pub(crate) fn apply_engine_delta(&mut self, guard: &CatalogGuard<'_>, delta: &EngineDelta, applied: &mut Applied) {
+        let Some(shared) = self.engine(&delta.replica_id()) else {
             applied.stale_reports += 1;
             return;
         };
         let last = **shared.state.load();
-        if report.epoch != shared.engine.epoch || report.sequence <= last.sequence {
+        if delta.epoch != shared.engine.epoch || delta.sequence <= last.sequence {
             applied.stale_reports += 1;
             return;
         }
-        let Update { tenant, model, replica, .. } = &report.update;
-        if report.is_cleared || awaits_clear(&shared) {
+        let Update { tenant, model, replica, .. } = &delta.update;
+        if delta.is_cleared || awaits_clear(&shared) {
             self.apply_all_cleared(guard, tenant, model, replica, applied);
         }
-        for removed in &report.removed {
-            self.remove_blocks(guard, &report.update, removed);
+        for removed in &delta.removed {
+            self.remove_blocks(guard, &delta.update, removed);
         }
-        self.apply_engine_update(guard, report, shared.engine.registration.info.block_tokens, applied);
-        let status = if report.is_leaving { EngineStatus::Leaving } else { EngineStatus::Active };
-        let state = EngineState { sequence: report.sequence, last_report_us: self.time_us, status };
+        self.apply_engine_update(guard, delta, shared.engine.registration.info.block_tokens, applied);
+        let status = if delta.is_leaving { EngineStatus::Leaving } else { EngineStatus::Active };
+        let state = EngineState { sequence: delta.sequence, last_report_us: self.time_us, status };
         self.set_engine_state(&shared, state);
         self.update_visibility(guard, &shared);
     }
@@ -106,7 +101,7 @@ impl Index {
         let state = **shared.state.load();
         let is_unchanged = shared.engine.epoch == silent.epoch && state.sequence == silent.sequence;
         if is_unchanged && state.status == EngineStatus::Active {
-            // Expiry counts from the start of the silence, which lies between the last applied report and now.
+            // Expiry counts from the start of the silence, which lies between the last applied delta and now.
             let last_report_us = silent.since_us.min(self.time_us).max(state.last_report_us);
             self.set_engine_state(&shared, EngineState { status: EngineStatus::Silent, last_report_us, ..state });
             let tables = Arc::clone(&self.tables);
@@ -185,10 +180,10 @@ impl Index {
     pub(crate) fn hide_if_inactive(&mut self, replica: &Arc<Replica>) {
         let engines = self.tables.engines.load();
         // Avoids allocating the id.
-        if engines.len() == 0 {
+        if engines.is_empty() {
             return;
         }
-        if engines.get(&replica.id()).is_some_and(|engine| engine.is_hidden()) {
+        if engines.get(&replica.id()).is_some_and(|engine| !engine.is_active()) {
             self.hide_replica(replica);
         }
     }
@@ -196,10 +191,10 @@ impl Index {
     fn update_visibility(&mut self, guard: &CatalogGuard<'_>, engine: &SharedEngine) {
         let ReplicaId { tenant, model, replica } = engine.id();
         let Some(replica) = self.find_replica(guard, tenant, model, replica) else { return };
-        if engine.is_hidden() {
-            self.hide_replica(&replica);
-        } else {
+        if engine.is_active() {
             self.show_replica(&replica);
+        } else {
+            self.hide_replica(&replica);
         }
     }
 

@@ -11,10 +11,11 @@ use crate::applied::Applied;
 use crate::apply::Index;
 use crate::apply::registry::CatalogGuard;
 use crate::apply::write::{EntryOwner, continues_chain, is_next_block};
-use crate::catalog::names::is_same_name;
-use crate::delta::{Delta, EntryGroup, Event, EventKind, Update};
+use crate::catalog::same_name::is_same_name;
+use crate::delta::{Delta, DeltaNames, EntryGroup, Event, EventKind, Update};
 use crate::limits::{MAX_CHAIN_BLOCKS, MAX_HASH_BYTES, MAX_ID_BYTES, RESERVED_TENANT, is_valid_hash, is_valid_name};
 use crate::store::{Block, ChainTail, EntryAttributes, PositionRange, SlabPosition};
+use std::num::NonZeroI32;
 
 /// Tier of the entries whose report specifies none.
 const DEFAULT_TIER: i32 = 1;
@@ -38,8 +39,8 @@ pub(crate) struct PendingRun<'u> {
     /// Owner of the entries. It is kept after a write, to save the lookup for the next entries of the same update.
     owner: Option<EntryOwner>,
     tier: i32,
-    /// Difference between the token counts of neighbours. As in [`ChainTail::step`], it is 0 while unknown.
-    step: i32,
+    /// Difference between the token counts of neighbours; `None` until the run has two entries.
+    step: Option<NonZeroI32>,
     blocks: Vec<Block<'u>>,
 }
 
@@ -59,19 +60,19 @@ impl<'u> PendingRun<'u> {
     fn start(&mut self, owner: EntryOwner, tier: i32, block: Block<'u>) {
         self.owner = Some(owner);
         self.tier = tier;
-        self.step = 0;
+        self.step = None;
         self.blocks.push(block);
     }
 
     /// Adds the entry if it continues the run. Returns false if it doesn't.
     fn try_extend(&mut self, adapter: &str, tier: i32, hash: &'u [u8], tokens: i32) -> bool {
         let Some(owner) = &self.owner else { return false };
-        let Some(&(_, last_tokens)) = self.blocks.last() else { return false };
+        let Some(&Block { tokens: last_tokens, .. }) = self.blocks.last() else { return false };
         let is_next =
             *owner.partition.adapter == *adapter && self.tier == tier && is_next_block(last_tokens, self.step, tokens);
         if is_next {
-            self.step = tokens - last_tokens;
-            self.blocks.push((hash, tokens));
+            self.step = NonZeroI32::new(tokens - last_tokens);
+            self.blocks.push(Block { hash, tokens });
         }
         is_next
     }
@@ -105,7 +106,7 @@ impl Index {
         run: &mut PendingRun<'u>,
         applied: &mut Applied,
     ) {
-        let (tenant, model, replica) = delta.names();
+        let DeltaNames { tenant, model, replica } = delta.names();
         if tenant == RESERVED_TENANT {
             return;
         }
@@ -120,16 +121,16 @@ impl Index {
                 self.evict_deferred(guard, applied);
                 self.apply_event(guard, event, applied);
             }
-            Delta::Engine(report) => {
+            Delta::Engine(delta) => {
                 self.write_run(guard, run, applied);
                 self.finish_pending_eviction(guard);
                 self.evict_deferred(guard, applied);
-                self.apply_engine_report(guard, report, applied);
+                self.apply_engine_delta(guard, delta, applied);
             }
         }
     }
 
-    /// Prefetches the table bucket for an eviction event, if it has the same tenant and model as the last report.
+    /// Prefetches the table bucket for an eviction event, if it has the same tenant and model as the last delta.
     pub(crate) fn prefetch_evicted_hash(&self, delta: &Delta) {
         if let Delta::Event(Event { kind: EventKind::PrefixEvicted { hash, .. }, tenant, model, .. }) = delta
             && let Some(last) = &self.last_replica
@@ -218,8 +219,8 @@ impl Index {
         if let Some(chain) = chain {
             added += self.write_run(guard, run, applied);
             let mut blocks: Vec<Block<'_>> = Vec::with_capacity(chain.len());
-            blocks.extend(chain.blocks());
-            let Some(&(first_hash, _)) = blocks.first() else { return added };
+            blocks.extend(chain.blocks().map(|(hash, tokens)| Block { hash, tokens }));
+            let Some(&Block { hash: first_hash, .. }) = blocks.first() else { return added };
             let Some(owner) = self.prepare_owner(guard, source, adapter, first_hash, run, applied) else {
                 return added;
             };
@@ -233,7 +234,7 @@ impl Index {
             } else if !run.try_extend(adapter, tier, hash, tokens) {
                 added += self.write_run(guard, run, applied);
                 let Some(owner) = self.prepare_owner(guard, source, adapter, hash, run, applied) else { return added };
-                run.start(owner, tier, (hash, tokens));
+                run.start(owner, tier, Block { hash, tokens });
             }
         }
         added
@@ -259,39 +260,9 @@ impl Index {
         self.ensure_owner(guard, source.update, adapter, None)
     }
 
-    /// Checks the tenant's limits on replicas and names. If the update exceeds one, refuses it and returns false.
-    pub(super) fn admit_update(&mut self, guard: &CatalogGuard<'_>, update: &Update, applied: &mut Applied) -> bool {
-        let has_room = self.make_room_for_replica(guard, update, applied) && self.admits_names(guard, update, applied);
-        if !has_room {
-            applied.refuse_replica(update.replica_id());
-        }
-        has_room
-    }
-
-    /// True if the update's replica exists, or its tenant may have another replica. The deferred evictions may remove
-    /// replicas, so they run before an update is refused.
-    fn make_room_for_replica(&mut self, guard: &CatalogGuard<'_>, update: &Update, applied: &mut Applied) -> bool {
-        if !self.is_at_replica_limit(guard, &update.tenant) {
-            return true;
-        }
-        self.evict_deferred(guard, applied);
-        !self.is_at_replica_limit(guard, &update.tenant)
-            || self.find_replica(guard, &update.tenant, &update.model, &update.replica).is_some()
-    }
-
-    /// Maximum number of replicas of each tenant, if there is a limit.
-    pub(super) fn replica_limit(&self) -> Option<u32> {
-        Some(self.meta.tenant_limits.max_replicas).filter(|&limit| limit > 0)
-    }
-
-    fn is_at_replica_limit(&self, guard: &CatalogGuard<'_>, tenant: &str) -> bool {
-        let Some(limit) = self.replica_limit() else { return false };
-        guard.tables.tenant(tenant, &guard.names).is_some_and(|tenant| self.tenants[tenant.number].replicas >= limit)
-    }
-
     /// True if nothing has to be evicted or purged, even after the tenant adds `new_entries` entries.
     fn needs_no_removal(&self, tenant: &str, new_entries: usize) -> bool {
-        let fits = self.entry_cap().is_none_or(|cap| self.capped_entries() + new_entries as u64 <= cap);
+        let fits = self.meta.entry_cap().is_none_or(|cap| self.capped_entries() + new_entries as u64 <= cap);
         fits && !self.has_cleared_replicas() && !self.policies.quotas.contains_key(tenant)
     }
 
@@ -310,11 +281,11 @@ impl Index {
         let attributes = EntryAttributes { seen_us: source.seen_us, tier: run.tier, accesses: 0 };
         let mut added = 0;
         let mut rest = run.blocks.as_slice();
-        while let Some(&(hash, tokens)) = rest.first() {
+        while let Some(&Block { hash, tokens }) = rest.first() {
             let parent = self.take_parent(&owner, hash, tokens);
             // If the block is closer to its parent than to the next block, then the next block belongs to another
             // prompt, and needs a parent of its own.
-            let is_alone = parent.is_some_and(|parent| tokens - parent.tokens < run.step);
+            let is_alone = parent.zip(run.step).is_some_and(|(parent, step)| tokens - parent.tokens < step.get());
             let (blocks, later) = rest.split_at(if is_alone { 1 } else { rest.len() });
             added += self.write_open_chain(guard, &owner, blocks, attributes, parent, applied);
             rest = later;
@@ -326,7 +297,7 @@ impl Index {
 
     /// Returns the end of the chain that a single entry probably continues.
     fn take_parent(&mut self, owner: &EntryOwner, hash: &[u8], tokens: i32) -> Option<ChainTail> {
-        let is_new = self.find_key(owner, hash).is_none();
+        let is_new = self.find_hash(owner, hash).is_none();
         let replica = &mut self.replicas[owner.replica.number];
         if is_new && let Some(parent) = replica.open_chains.take_nearest(owner.partition.number, tokens) {
             return Some(parent);
@@ -347,8 +318,8 @@ impl Index {
         let added = self.write_and_record(guard, owner, blocks, attributes, parent, applied);
         if added > 0 {
             // An update has no sequence number, so the low bits of its time identify it.
-            let report_id = attributes.seen_us as u32;
-            self.replicas[owner.replica.number].keep_chain_open(report_id);
+            let delta_id = attributes.seen_us as u32;
+            self.replicas[owner.replica.number].keep_chain_open(delta_id);
         }
         added
     }
@@ -372,7 +343,7 @@ impl Index {
 
     /// True if the replica has this block with a last-seen time before `seen_us`.
     pub(super) fn has_older_entry(&self, owner: &EntryOwner, hash: &[u8], seen_us: u64) -> bool {
-        let Some(SlabPosition { slab, position }) = self.find_key(owner, hash) else { return false };
+        let Some(SlabPosition { slab, position }) = self.find_hash(owner, hash) else { return false };
         self.store.has_older(slab, owner.replica.slot, PositionRange::single(position), seen_us)
     }
 

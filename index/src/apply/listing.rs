@@ -16,15 +16,23 @@ use std::sync::Arc;
 /// costs this many.
 const STEPS_PER_ENTRY: usize = 8;
 
-/// Selects entries by their names. As in the API, an empty name matches all: no valid name is empty.
+/// Selects entries by their names. `None` matches every name.
 #[derive(Clone, Debug, Default)]
 pub struct EntryFilter {
     /// Tenant. The reserved tenant never matches.
-    pub tenant: String,
+    pub tenant: Option<String>,
     /// Model.
-    pub model: String,
+    pub model: Option<String>,
     /// Replica.
-    pub replica: String,
+    pub replica: Option<String>,
+}
+
+impl EntryFilter {
+    /// Converts the names in an API request, where an empty name matches all.
+    pub fn from_request(tenant: String, model: String, replica: String) -> Self {
+        let specified = |name: String| (!name.is_empty()).then_some(name);
+        Self { tenant: specified(tenant), model: specified(model), replica: specified(replica) }
+    }
 }
 
 /// A listing in progress. It holds no resources of the index, and can be dropped at any time.
@@ -136,8 +144,8 @@ impl Index {
         let partition = self.partition_of_slab(slab)?;
         let domain = &partition.domain;
         let is_listed = !domain.tenant.is_reserved
-            && is_selected(&filter.tenant, &domain.tenant.name)
-            && is_selected(&filter.model, &domain.model);
+            && is_selected(filter.tenant.as_deref(), &domain.tenant.name)
+            && is_selected(filter.model.as_deref(), &domain.model);
         is_listed.then_some(partition)
     }
 
@@ -150,7 +158,7 @@ impl Index {
         filter: &EntryFilter,
     ) -> Option<ListedSpan> {
         let replica = self.replica_in_slot(&partition.domain, span.slot)?;
-        if replica.is_cleared() || !is_selected(&filter.replica, &replica.shared.name) {
+        if replica.is_cleared() || !is_selected(filter.replica.as_deref(), &replica.shared.name) {
             return None;
         }
         let hashes = self.store.hashes_in(slab, &[span.range()])?;
@@ -159,6 +167,6 @@ impl Index {
 }
 
 /// True if a name of an [`EntryFilter`] matches.
-fn is_selected(wanted: &str, name: &str) -> bool {
-    wanted.is_empty() || wanted == name
+fn is_selected(wanted: Option<&str>, name: &str) -> bool {
+    wanted.is_none_or(|wanted| wanted == name)
 }

@@ -4,7 +4,7 @@
 use crate::apply::Index;
 use crate::apply::registry::CatalogGuard;
 use crate::apply::write::{EntryOwner, continues_chain};
-use crate::catalog::names::{Replica, StatsReport};
+use crate::catalog::names::{LoggedStats, Replica};
 use crate::limits::{MAX_ID_BYTES, is_valid_name};
 use crate::policy::PolicySet;
 use crate::rows::{EntryPage, EntryRun, PageEntry, ReplicaName, RowError, StatsRow};
@@ -99,11 +99,11 @@ impl SnapshotLoader {
         let guard = CatalogGuard::new(&tables);
         let replica =
             self.index.ensure_replica(&guard, &row.tenant, &row.model, &row.replica).ok_or(RowError::TooManyNames)?;
-        if replica.stats.load().is_some() {
+        if replica.logged_stats.load().is_some() {
             return Err(RowError::DuplicateStats);
         }
-        let report = StatsReport { stats: row.stats, payload_us: row.payload_us, liveness_us: row.liveness_us };
-        self.index.set_stats_report(&replica, Some(report));
+        let logged = LoggedStats { stats: row.stats, reported_us: row.payload_us, liveness_us: row.liveness_us };
+        self.index.set_logged_stats(&replica, Some(logged));
         Ok(())
     }
 
@@ -176,7 +176,9 @@ impl Index {
         let attributes = EntryAttributes { seen_us: run.last_seen_us, tier: run.tier, accesses: run.accesses };
         // If the run continues the previous one, it is appended to the same slab.
         let tail = match (self.replicas[owner.replica.number].tail, blocks.first()) {
-            (Some(tail), Some(&(_, tokens))) if continues_chain(&tail, owner.partition.number, tokens) => Some(tail),
+            (Some(tail), Some(&Block { tokens, .. })) if continues_chain(&tail, owner.partition.number, tokens) => {
+                Some(tail)
+            }
             _ => None,
         };
         self.write(owner, blocks, attributes, tail)

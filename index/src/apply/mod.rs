@@ -1,7 +1,7 @@
 //! Applies the log to the index, in one thread. The result depends only on the state and the log entry: time comes from
 //! the log, ties are broken by value, and no hash seed, slot or internal id has an influence.
 //!
-//! - `ingest` applies reports of producers, `engines` and `engine_blocks` those of registered engines; `access_counts`,
+//! - `ingest` applies deltas of producers, `engines` and `engine_blocks` those of registered engines; `access_counts`,
 //!   `policy`, `stats`, `probe`, `overrides` and `templates` the other commands.
 //! - `write` writes and removes entries; `accounting` updates every count that depends on them; `crowded_slabs` limits
 //!   what a change costs.
@@ -106,7 +106,7 @@ pub struct Index {
     deferred: DeferredEvictions,
     /// Slabs that have too many spans.
     crowded_slabs: Vec<u32>,
-    /// Replica that was looked up last. Consecutive reports usually name the same one.
+    /// Replica that was looked up last. Consecutive deltas usually name the same one.
     last_replica: Option<Arc<Replica>>,
     /// Partition that was looked up last.
     last_partition: Option<Arc<Partition>>,
@@ -211,7 +211,7 @@ impl Index {
             Command::Restore(step) => self.apply_restore(log_index, step, &mut applied),
         }
         self.period.has_evictions |= applied.evictions.has_cap_or_quota_evictions();
-        self.period.advance(self.time_us, self.meta.max_entries);
+        self.period.advance(self.time_us, self.meta.entry_cap());
         self.sync_orders();
         self.finish_log_entry(log_index);
         applied

@@ -12,7 +12,7 @@ pub(super) const MAX_BLOCK_TOKENS: i32 = 256;
 
 struct OpenChain {
     tail: ChainTail,
-    report_id: u32,
+    delta_id: u32,
 }
 
 /// The open chains of one replica.
@@ -25,14 +25,14 @@ pub(crate) struct OpenChains {
 }
 
 impl OpenChains {
-    /// Adds the tail of a chain, and forgets the oldest chain if there are too many. `report_id` only has to differ
-    /// between consecutive reports, so the low bits of a sequence number or a time suffice.
-    pub(super) fn push(&mut self, tail: ChainTail, report_id: u32) {
+    /// Adds the tail of a chain, and forgets the oldest chain if there are too many. `delta_id` only has to differ
+    /// between consecutive deltas, so the low bits of a sequence number or a time suffice.
+    pub(super) fn push(&mut self, tail: ChainTail, delta_id: u32) {
         if self.chains.len() == MAX_CHAINS {
             self.chains.pop_front();
             self.tokens.pop_front();
         }
-        self.chains.push_back(OpenChain { tail, report_id });
+        self.chains.push_back(OpenChain { tail, delta_id });
         self.tokens.push_back(tail.tokens);
     }
 
@@ -60,7 +60,7 @@ impl OpenChains {
         self.take(partition_number, nearest?)
     }
 
-    /// Removes and returns a tail with this token count. If several match, takes the first match of the latest report,
+    /// Removes and returns a tail with this token count. If several match, takes the first match of the latest delta,
     /// because an engine reports its requests in the same order each time.
     pub(super) fn take(&mut self, partition_number: u32, tail_tokens: i32) -> Option<ChainTail> {
         if !self.tokens.contains(&tail_tokens) {
@@ -69,10 +69,10 @@ impl OpenChains {
         let is_match =
             |chain: &OpenChain| chain.tail.tokens == tail_tokens && chain.tail.partition_number == partition_number;
         let last = self.chains.iter().rposition(is_match)?;
-        let report_id = self.chains[last].report_id;
+        let delta_id = self.chains[last].delta_id;
         let mut first = last;
         for (index, chain) in self.chains.range(..last).enumerate().rev() {
-            if chain.report_id != report_id {
+            if chain.delta_id != delta_id {
                 break;
             }
             if is_match(chain) {
@@ -84,7 +84,7 @@ impl OpenChains {
     }
 }
 
-/// Returns the size of a chain's last block, if it is known.
+/// Returns the size of a chain's last block, if it is known. Falling token counts reveal no size.
 fn last_block_tokens(tail: &ChainTail) -> Option<i32> {
-    (tail.step > 0).then_some(tail.step)
+    Some(tail.step?.get()).filter(|&tokens| tokens > 0)
 }

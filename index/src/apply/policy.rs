@@ -78,8 +78,8 @@ impl Index {
     /// Returns the place of a replica's stats in the expiry order, if it has stats.
     fn stats_order_key(&self, replica_number: u32) -> Option<(TtlClass, StatsKey)> {
         let replica = &self.replicas[replica_number].shared;
-        let report = replica.stats.load_full()?;
-        Some((self.tenants[replica.domain.tenant.number].ttl, stats::expiry_key(replica, &report)))
+        let logged = replica.logged_stats.load_full()?;
+        Some((self.tenants[replica.domain.tenant.number].ttl, stats::expiry_key(replica, &logged)))
     }
 
     /// Returns the TTL of a tenant in microseconds.

@@ -7,7 +7,7 @@ use crate::apply::registry::CatalogGuard;
 use crate::apply::write::EntryOwner;
 use crate::command::Probe;
 use crate::limits::{RESERVED_TENANT, is_valid_hash, is_valid_name};
-use crate::store::{EntryAttributes, PositionRange, SlabPosition};
+use crate::store::{Block, EntryAttributes, PositionRange, SlabPosition};
 use std::sync::Arc;
 
 /// Token count of the block.
@@ -40,7 +40,7 @@ impl Index {
         let Some(replica) = self.ensure_replica(guard, RESERVED_TENANT, model, replica) else { return };
         let Some(partition) = self.ensure_partition(guard, &replica.domain, scheme, PROBE_ADAPTER) else { return };
         let attributes = EntryAttributes { seen_us: self.time_us, tier: PROBE_TIER, accesses: 0 };
-        self.write(&EntryOwner { replica, partition }, &[(hash, PROBE_TOKENS)], attributes, None);
+        self.write(&EntryOwner { replica, partition }, &[Block { hash, tokens: PROBE_TOKENS }], attributes, None);
     }
 
     fn remove_probe_entry(&mut self, guard: &CatalogGuard<'_>, probe: &Probe) {

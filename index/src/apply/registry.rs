@@ -18,11 +18,12 @@ use crate::apply::order::eviction_order::TtlClass;
 use crate::apply::order::lazy_heap::LazyHeap;
 use crate::apply::order::replica::ReplicaState;
 use crate::apply::replica_lists::DomainLists;
-use crate::catalog::names::{
-    Counter, Domain, Model, NamedItem, Partition, Replica, ReplicaDirectory, Scope, Tenant, is_same_name,
-};
+use crate::catalog::counter::Counter;
+use crate::catalog::directory::ReplicaDirectory;
+use crate::catalog::names::{Domain, Model, Partition, Replica, Scope, Tenant};
+use crate::catalog::same_name::is_same_name;
 use crate::catalog::settings;
-use crate::catalog::tables::{NO_PARENT, NameKey, NameKind, NameRef, Tables};
+use crate::catalog::tables::{NO_PARENT, NameKey, NameKind, NameRef, NamedItem, Tables};
 use crate::digest::{self, NameHash};
 use crate::limits::RESERVED_TENANT;
 use crate::store::RankBy;
@@ -190,9 +191,9 @@ impl Index {
             name: name.into(),
             is_cleared: false.into(),
             entries: Counter::default(),
-            stats: None.into(),
-            pressure: Default::default(),
-            live: Default::default(),
+            logged_stats: None.into(),
+            logged_pressure: Default::default(),
+            live_stats: Default::default(),
         });
         let name_hash = digest::replica(tenant, model, name);
         let rank_by = self.tenants[domain.tenant.number].rank_by();
@@ -224,7 +225,7 @@ impl Index {
 
     /// Returns the partition of a slab, or `None` if the slab doesn't exist.
     pub(crate) fn partition_of_slab(&self, slab: u32) -> Option<&Arc<Partition>> {
-        let number = self.store.partition_of(slab)?;
+        let number = self.store.partition_number(slab)?;
         Some(&self.partitions.get(number)?.shared)
     }
 
@@ -358,15 +359,7 @@ impl Index {
 
     fn create_scope(&mut self, guard: &CatalogGuard<'_>, domain: &Domain, scheme: &str) -> Option<Arc<Scope>> {
         let number = self.scopes.next_number()?;
-        let scope = Arc::new(Scope {
-            id: self.new_id(),
-            number,
-            scheme: scheme.into(),
-            entries: Counter::default(),
-            serving: Default::default(),
-            serving_count: Counter::default(),
-            block_tokens: Default::default(),
-        });
+        let scope = Arc::new(Scope::new(self.new_id(), number, scheme));
         guard.add_name(NameKind::Scope, domain.id, &scope.scheme, NamedItem::Scope(Arc::clone(&scope)));
         self.scopes.insert(ScopeState {
             shared: Arc::clone(&scope),

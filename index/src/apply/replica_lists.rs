@@ -11,7 +11,8 @@
 //! *retired* until all earlier readers have finished, and *free* afterwards.
 
 use crate::apply::Index;
-use crate::catalog::names::{Replica, ReplicaSlots};
+use crate::catalog::directory::ReplicaSlots;
+use crate::catalog::names::Replica;
 use std::sync::Arc;
 
 /// Publish early once this many removed slots are unpublished.
@@ -150,8 +151,7 @@ impl Index {
                 domain.directory.slots.store(Arc::new(slots));
             }
             if let Some(reporting) = domain.unpublished.reporting.take() {
-                domain.directory.reporting_count.set(reporting.len() as u64);
-                domain.directory.reporting.store(Arc::new(reporting));
+                domain.directory.set_reporting(reporting);
             }
         }
         for number in changed.scopes.drain(..) {

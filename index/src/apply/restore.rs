@@ -65,7 +65,7 @@ impl Index {
         let engines = self.tables.engines.load_full();
         let foreign = Vec::from_iter(engines.iter().filter(|engine| engine.registration().cluster_id != cluster_id));
         self.remove_engines(guard, &foreign);
-        let uncleared = self.replicas.iter().filter(|(_, replica)| replica.clear_number.is_none());
+        let uncleared = self.replicas.iter().filter(|(_, replica)| !replica.is_cleared());
         // Cleared replicas are numbered in this order, so it must be the same on all nodes.
         let mut by_name = BTreeMap::new();
         for (_, replica) in uncleared {
@@ -122,7 +122,7 @@ impl Index {
         if self.is_restorable_replica(&id)
             && !self.has_expired(tenant, row.liveness_us)
             && let Some(replica) = self.ensure_replica(guard, tenant, model, name)
-            && replica.stats.load().is_none()
+            && replica.logged_stats.load().is_none()
         {
             self.replace_stats(&replica, &row.stats, row.payload_us.min(self.time_us));
             self.confirm_alive(&replica, row.liveness_us.min(self.time_us));
@@ -177,14 +177,14 @@ impl Index {
         let PartitionName { scheme, adapter } = entry.partition;
         let Some(replica) = self.ensure_replica(guard, tenant, model, name) else { return 0 };
         let Some(partition) = self.ensure_partition(guard, &replica.domain, scheme, adapter) else {
-            self.remove_if_empty(guard, replica.number);
+            self.remove_replica_if_empty(guard, replica.number);
             return 0;
         };
         let owner = EntryOwner { replica, partition };
-        for (hash, _) in blocks.iter() {
+        for Block { hash, .. } in blocks.iter() {
             self.store.prefetch(owner.replica.domain.id, hash);
         }
-        blocks.retain(|(hash, _)| !self.holds(&owner, hash));
+        blocks.retain(|block| !self.holds(&owner, block.hash));
         let run = EntryRun { last_seen_us: period::clamp_seen_us(entry.run.last_seen_us, self.time_us), ..*entry.run };
         self.changes.record_added(&owner, blocks);
         let added = self.write_saved(&owner, blocks, &run);
@@ -192,9 +192,9 @@ impl Index {
         added
     }
 
-    /// True if the owner has an entry for this hash.
+    /// True if the replica has an entry for this hash in the partition.
     fn holds(&self, owner: &EntryOwner, hash: &[u8]) -> bool {
-        let Some(key) = self.find_key(owner, hash) else { return false };
-        self.store.span(key.slab, owner.replica.slot, key.position).is_some()
+        let Some(found) = self.find_hash(owner, hash) else { return false };
+        self.store.span(found.slab, owner.replica.slot, found.position).is_some()
     }
 }

@@ -10,8 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct Sessions {
     /// Sessions by id.
     rows: BTreeMap<u128, SessionRow>,
-    /// The time of the last batch and the id of each session, longest idle first.
-    by_stamp: BTreeSet<(u64, u128)>,
+    by_stamp: BTreeSet<IdleKey>,
+}
+
+/// Orders sessions by the time of their last batch, longest idle first.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct IdleKey {
+    stamp_us: u64,
+    session: u128,
 }
 
 impl Sessions {
@@ -32,9 +38,9 @@ impl Sessions {
     /// Adds or replaces a session. Removes the longest idle one if there are too many.
     pub(crate) fn insert(&mut self, row: SessionRow) {
         if let Some(old) = self.rows.insert(row.session, row) {
-            self.by_stamp.remove(&(old.stamp_us, old.session));
+            self.by_stamp.remove(&IdleKey { stamp_us: old.stamp_us, session: old.session });
         }
-        self.by_stamp.insert((row.stamp_us, row.session));
+        self.by_stamp.insert(IdleKey { stamp_us: row.stamp_us, session: row.session });
         while self.rows.len() > MAX_SESSIONS {
             self.remove_longest_idle();
         }
@@ -43,9 +49,7 @@ impl Sessions {
     /// Removes at most `limit` sessions that have been idle for longer than `ttl_us`. Returns how many.
     pub(crate) fn expire(&mut self, now_us: u64, ttl_us: u64, limit: u64) -> u64 {
         let mut removed = 0;
-        while removed < limit
-            && self.by_stamp.first().is_some_and(|(stamp_us, _)| now_us.saturating_sub(*stamp_us) > ttl_us)
-        {
+        while removed < limit && self.by_stamp.first().is_some_and(|key| now_us.saturating_sub(key.stamp_us) > ttl_us) {
             self.remove_longest_idle();
             removed += 1;
         }
@@ -58,7 +62,7 @@ impl Sessions {
     }
 
     fn remove_longest_idle(&mut self) {
-        if let Some((_, session)) = self.by_stamp.pop_first() {
+        if let Some(IdleKey { session, .. }) = self.by_stamp.pop_first() {
             self.rows.remove(&session);
         }
     }

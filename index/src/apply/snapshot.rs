@@ -11,7 +11,6 @@ use crate::snapshot::page::{SnapshotNames, SnapshotReplica};
 use crate::snapshot::record::{MAX_RECORD_BYTES, SNAPSHOT_VERSION, SessionRow, SnapshotHeader, SnapshotRecord};
 use crate::snapshot::walk::SnapshotWalk;
 use crate::snapshot::{SnapshotAborted, SnapshotInfo, SnapshotSlice};
-use crate::store::Preimages;
 use crate::template::Template;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -39,7 +38,7 @@ impl Index {
             partitions: self.partitions.map_by_number(|state| Arc::clone(&state.shared)),
             slots: self.replica_slots(),
         };
-        self.store.preimages = Some(Preimages::new(self.store.slab_end(), preimage_limit));
+        self.store.begin_snapshot(preimage_limit);
         self.snapshot_walk = Some(SnapshotWalk::new(self.records_without_entries(&info), names));
         info
     }
@@ -52,12 +51,12 @@ impl Index {
     pub fn snapshot_slice(&mut self, max_entries: usize) -> Result<SnapshotSlice, SnapshotAborted> {
         // The walk is put back only if the snapshot continues.
         let mut walk = self.snapshot_walk.take().ok_or(SnapshotAborted::NotStarted)?;
-        if let Some(preimages) = self.store.preimages.take_if(|preimages| preimages.has_overflowed) {
-            return Err(SnapshotAborted::TooManyChanges { limit: preimages.limit });
+        if let Some(limit) = self.store.end_overflowed_snapshot() {
+            return Err(SnapshotAborted::TooManyChanges { limit });
         }
         let slice = walk.slice(&mut self.store, max_entries.max(1));
         if slice.done {
-            self.store.preimages = None;
+            self.store.end_snapshot();
         } else {
             self.snapshot_walk = Some(walk);
         }
@@ -67,7 +66,7 @@ impl Index {
     /// Aborts the snapshot in progress, if any.
     pub fn abort_snapshot(&mut self) {
         self.snapshot_walk = None;
-        self.store.preimages = None;
+        self.store.end_snapshot();
     }
 
     /// All records other than entries.
@@ -120,14 +119,14 @@ impl Index {
 
     fn stats_rows(&self) -> impl Iterator<Item = StatsRow> + '_ {
         self.replicas.iter().filter_map(|(_, replica)| {
-            let report = replica.shared.stats.load_full()?;
+            let logged = replica.shared.logged_stats.load_full()?;
             Some(StatsRow {
                 tenant: replica.shared.domain.tenant.name.to_string(),
                 model: replica.shared.domain.model.to_string(),
                 replica: replica.shared.name.to_string(),
-                stats: report.stats,
-                payload_us: report.payload_us,
-                liveness_us: report.liveness_us,
+                stats: logged.stats,
+                payload_us: logged.reported_us,
+                liveness_us: logged.liveness_us,
             })
         })
     }

@@ -1,7 +1,8 @@
 //! Measures the memory of each tenant, and limits the part that the cap on entries doesn't bound: names and
-//! registrations. That part is computed from the state alone, so that all nodes refuse the same reports.
+//! registrations. That part is computed from the state alone, so that all nodes refuse the same deltas.
 //!
-//! The *names* of a tenant are its replicas, scopes and partitions, without their entries.
+//! The *names* of a tenant are its replicas, scopes and partitions, without their entries. The number of its
+//! replicas is limited too.
 
 use crate::applied::Applied;
 use crate::apply::Index;
@@ -52,16 +53,42 @@ impl Index {
         self.name_bytes -= bytes;
     }
 
+    /// Checks the tenant's limits on replicas and names. If the update exceeds one, refuses it and returns false.
+    pub(super) fn admit_update(&mut self, guard: &CatalogGuard<'_>, update: &Update, applied: &mut Applied) -> bool {
+        let has_room =
+            self.make_room_for_replica(guard, update, applied) && self.make_room_for_names(guard, update, applied);
+        if !has_room {
+            applied.refuse_replica(update.replica_id());
+        }
+        has_room
+    }
+
+    /// True if the update's replica exists, or its tenant may have another replica. The deferred evictions may remove
+    /// replicas, so they run before an update is refused.
+    fn make_room_for_replica(&mut self, guard: &CatalogGuard<'_>, update: &Update, applied: &mut Applied) -> bool {
+        if !self.is_at_replica_limit(guard, &update.tenant) {
+            return true;
+        }
+        self.evict_deferred(guard, applied);
+        !self.is_at_replica_limit(guard, &update.tenant)
+            || self.find_replica(guard, &update.tenant, &update.model, &update.replica).is_some()
+    }
+
+    fn is_at_replica_limit(&self, guard: &CatalogGuard<'_>, tenant: &str) -> bool {
+        let Some(limit) = self.meta.tenant_limits.replica_limit() else { return false };
+        guard.tables.tenant(tenant, &guard.names).is_some_and(|tenant| self.tenants[tenant.number].replicas >= limit)
+    }
+
     /// Bytes that the names of one tenant may take; `None` for no limit.
     fn max_name_bytes(&self) -> Option<u64> {
-        let has_memory_limit = self.meta.max_bytes > 0;
-        let is_limited = has_memory_limit && self.meta.feature_level >= shares::FEATURE_LEVEL;
-        is_limited.then(|| (self.meta.max_bytes / NAME_BYTES_DIVISOR).max(MIN_NAME_BYTES))
+        let max_bytes = self.meta.byte_limit()?;
+        let is_limited = self.meta.feature_level >= shares::FEATURE_LEVEL;
+        is_limited.then(|| (max_bytes / NAME_BYTES_DIVISOR).max(MIN_NAME_BYTES))
     }
 
     /// True if the tenant may have more names, or the update adds none. Before refusing an update, runs the evictions
     /// that were deferred to the end of the log entry, because they may remove names.
-    pub(super) fn admits_names(&mut self, guard: &CatalogGuard<'_>, update: &Update, applied: &mut Applied) -> bool {
+    fn make_room_for_names(&mut self, guard: &CatalogGuard<'_>, update: &Update, applied: &mut Applied) -> bool {
         if !self.is_at_name_limit(guard, &update.tenant) {
             return true;
         }

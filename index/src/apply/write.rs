@@ -15,10 +15,8 @@ use crate::store::{
     Block, ChainTail, EntryAttributes, EvictionRank, Insertion, OnOlderEntry, OwnerIds, PositionRange, RankBy,
     SlabPosition,
 };
+use std::num::NonZeroI32;
 use std::sync::Arc;
-
-/// Value of [`ChainTail::step`], the number of tokens in a chain's last block, while that number is unknown.
-const UNKNOWN_STEP: i32 = 0;
 
 /// Replica and partition of an entry.
 #[derive(Clone)]
@@ -40,12 +38,12 @@ pub(crate) fn continues_chain(tail: &ChainTail, partition_number: u32, tokens: i
     tail.partition_number == partition_number && is_next_block(tail.tokens, tail.step, tokens)
 }
 
-/// True if `tokens` is one block more than `last_tokens`. `last_step` is the size of the last block.
-pub(crate) fn is_next_block(last_tokens: i32, last_step: i32, tokens: i32) -> bool {
+/// True if `tokens` is one block more than `last_tokens`. `last_step` is the size of the last block, if known.
+pub(crate) fn is_next_block(last_tokens: i32, last_step: Option<NonZeroI32>, tokens: i32) -> bool {
     let step = i64::from(tokens) - i64::from(last_tokens);
     let is_block_size = match last_step {
-        UNKNOWN_STEP => step <= i64::from(MAX_BLOCK_TOKENS),
-        known => step == i64::from(known),
+        None => step <= i64::from(MAX_BLOCK_TOKENS),
+        Some(known) => step == i64::from(known.get()),
     };
     step > 0 && is_block_size
 }
@@ -58,7 +56,7 @@ struct Written {
 
 impl Index {
     /// Finds a hash in the owner's partition, whichever replicas hold it.
-    pub(super) fn find_key(&self, owner: &EntryOwner, hash: &[u8]) -> Option<SlabPosition> {
+    pub(super) fn find_hash(&self, owner: &EntryOwner, hash: &[u8]) -> Option<SlabPosition> {
         self.store.find(owner.replica.domain.id, owner.partition.id, hash)
     }
 
@@ -140,12 +138,12 @@ impl Index {
         slab: u32,
         ranges: &[PositionRange],
     ) -> u64 {
-        let Some(partition_number) = self.store.partition_of(slab) else { return 0 };
+        let Some(partition_number) = self.store.partition_number(slab) else { return 0 };
         let replica = &self.replicas[replica_number];
         let shared = Arc::clone(&replica.shared);
         let mut digester = EntryDigester::new(&replica.name_hash, &self.partitions[partition_number].name_hash);
         // The entries of a cleared replica have already left the digest and the streams of changes.
-        let is_visible = replica.clear_number.is_none();
+        let is_visible = !replica.is_cleared();
         if is_visible && let Some(hashes) = self.store.hashes_in(slab, ranges) {
             self.changes.record_removed(&shared, &self.partitions[partition_number].shared, hashes);
         }
@@ -194,9 +192,9 @@ impl Index {
     }
 
     /// Removes a replica that has neither entries nor stats.
-    pub(crate) fn remove_if_empty(&mut self, guard: &CatalogGuard<'_>, replica_number: u32) {
+    pub(crate) fn remove_replica_if_empty(&mut self, guard: &CatalogGuard<'_>, replica_number: u32) {
         let replica = &self.replicas[replica_number];
-        if replica.entries > 0 || replica.shared.stats.load().is_some() {
+        if replica.entries > 0 || replica.shared.logged_stats.load().is_some() {
             return;
         }
         let shared = Arc::clone(&replica.shared);

@@ -44,7 +44,7 @@ impl SizeGroup {
 
     /// The active engine that registered first.
     pub(crate) fn first_active(&self) -> Option<&Arc<SharedEngine>> {
-        self.engines.iter().find(|shared| !shared.is_hidden())
+        self.engines.iter().find(|shared| shared.is_active())
     }
 }
 
@@ -113,6 +113,10 @@ impl EngineCatalog {
 
     pub(crate) fn len(&self) -> usize {
         self.by_id.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<SharedEngine>> {
@@ -199,7 +203,7 @@ impl EngineCatalog {
 
     /// Returns a warning if an active engine has another block size than the reference of its scope.
     fn block_size_warning(&self, shared: &SharedEngine) -> Option<String> {
-        if shared.is_hidden() {
+        if !shared.is_active() {
             return None;
         }
         let tokens = shared.block_tokens()?;
@@ -276,8 +280,8 @@ impl SharedEngine {
         self.heartbeat.load().as_ref()?.timed_stats()
     }
 
-    /// True if the engine isn't active, so that lookups must not return its replica.
-    pub(crate) fn is_hidden(&self) -> bool {
-        self.state.load().status != EngineStatus::Active
+    /// False if the engine is silent or leaving. Its replica is then hidden from lookups.
+    pub(crate) fn is_active(&self) -> bool {
+        self.state.load().status == EngineStatus::Active
     }
 }

@@ -17,18 +17,13 @@ const NO_PRESSURE: u64 = 0;
 #[derive(Default)]
 pub(crate) struct LiveStats {
     heartbeat: ArcSwapOption<Heartbeat>,
-    /// The heartbeat's time in seconds (upper half) and its pressure (lower half), so that ranking needs only one load.
-    pressure: AtomicU64,
+    /// The heartbeat's pressure and time in one word, so that ranking needs only one load.
+    packed_pressure: AtomicU64,
 }
 
 impl LiveStats {
     pub(crate) fn set(&self, heartbeat: Arc<Heartbeat>) {
-        let seconds = heartbeat.at_us.div_ceil(MICROS_PER_SECOND);
-        let packed = match heartbeat.stats {
-            Some(stats) => (seconds << u32::BITS) | u64::from(stats.pressure.to_bits()),
-            None => NO_PRESSURE,
-        };
-        self.pressure.store(packed, Ordering::Relaxed);
+        self.packed_pressure.store(pack(&heartbeat), Ordering::Relaxed);
         self.heartbeat.store(Some(heartbeat));
     }
 
@@ -40,11 +35,22 @@ impl LiveStats {
     /// Returns the pressure of the latest heartbeat. Its time is rounded up to a whole second.
     #[inline]
     pub(crate) fn pressure(&self) -> Option<TimedPressure> {
-        let packed = self.pressure.load(Ordering::Relaxed);
-        if packed == NO_PRESSURE {
-            return None;
-        }
-        let seconds = packed >> u32::BITS;
-        Some(TimedPressure { pressure: f32::from_bits(packed as u32), at_us: seconds * MICROS_PER_SECOND })
+        unpack(self.packed_pressure.load(Ordering::Relaxed))
     }
+}
+
+/// Packs the time in seconds into the upper half of a word, and the bits of the pressure into the lower half.
+fn pack(heartbeat: &Heartbeat) -> u64 {
+    let Some(stats) = &heartbeat.stats else { return NO_PRESSURE };
+    let seconds = heartbeat.at_us.div_ceil(MICROS_PER_SECOND);
+    (seconds << u32::BITS) | u64::from(stats.pressure.to_bits())
+}
+
+#[inline]
+fn unpack(packed: u64) -> Option<TimedPressure> {
+    if packed == NO_PRESSURE {
+        return None;
+    }
+    let seconds = packed >> u32::BITS;
+    Some(TimedPressure { pressure: f32::from_bits(packed as u32), at_us: seconds * MICROS_PER_SECOND })
 }

@@ -6,77 +6,21 @@
 //!
 //! A *slot* is the number by which the store refers to a replica within its domain.
 
+use crate::catalog::counter::Counter;
 use crate::catalog::live_stats::LiveStats;
 use crate::catalog::pressure_cell::PressureCell;
+use crate::catalog::same_name::is_same_name;
 use crate::delta::{Stats, TimedStats};
 use crate::engine::ReplicaId;
 use crate::limits::MAX_BLOCK_SIZES;
 use crate::store::DomainSlot;
 use arc_swap::{ArcSwap, ArcSwapOption};
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Memory that is charged for a partition and a replica, besides their names. All nodes must use the same values.
 const PARTITION_BYTES: usize = 512;
 const REPLICA_BYTES: usize = 2_048;
-
-/// Item that a name refers to.
-#[derive(Clone)]
-pub(crate) enum NamedItem {
-    Tenant(Arc<Tenant>),
-    Model(Arc<Model>),
-    Domain(Arc<Domain>, Arc<ReplicaDirectory>),
-    Scope(Arc<Scope>),
-    Partition(Arc<Partition>),
-    Replica(Arc<Replica>),
-}
-
-/// Counter that the writer changes and other threads read. With a single writer, a load and a store replace the more
-/// expensive read-modify-write.
-#[derive(Default)]
-pub(crate) struct Counter(AtomicU64);
-
-impl Counter {
-    pub(crate) fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-
-    /// Adds to the counter. Only for the writer.
-    pub(crate) fn add(&self, n: u64) {
-        self.0.store(self.get().wrapping_add(n), Ordering::Relaxed);
-    }
-
-    /// Sets the counter. Only for the writer.
-    pub(crate) fn set(&self, n: u64) {
-        self.0.store(n, Ordering::Relaxed);
-    }
-
-    /// Subtracts from the counter. Only for the writer.
-    pub(crate) fn sub(&self, n: u64) {
-        self.0.store(self.get().saturating_sub(n), Ordering::Relaxed);
-    }
-}
-
-/// Compares two names. Inlined, because names are short and a call to memcmp costs more than the comparison.
-#[inline]
-pub(crate) fn is_same_name(a: &str, b: &str) -> bool {
-    let a = a.as_bytes();
-    let b = b.as_bytes();
-    if a.len() != b.len() {
-        return false;
-    }
-    let (Some(a_tail), Some(b_tail)) = (a.last_chunk(), b.last_chunk()) else {
-        // The names are shorter than 8 bytes.
-        return a.iter().zip(b).fold(0, |differing_bits, (a_byte, b_byte)| differing_bits | (a_byte ^ b_byte)) == 0;
-    };
-    // Compare the last 8 bytes, and then all full groups of 8 bytes, which may overlap them.
-    let mut differing_bits = u64::from_ne_bytes(*a_tail) ^ u64::from_ne_bytes(*b_tail);
-    for (a_word, b_word) in a.as_chunks().0.iter().zip(b.as_chunks().0) {
-        differing_bits |= u64::from_ne_bytes(*a_word) ^ u64::from_ne_bytes(*b_word);
-    }
-    differing_bits == 0
-}
 
 /// Tenant with entries or stats.
 pub(crate) struct Tenant {
@@ -112,131 +56,6 @@ pub(crate) struct Domain {
     pub(crate) prefixes: Counter,
 }
 
-/// Replicas of a domain. Not part of [`Domain`], because each replica refers to its domain.
-#[derive(Default)]
-pub(crate) struct ReplicaDirectory {
-    /// Replicas with stats, sorted by name.
-    pub(crate) reporting: ArcSwap<Vec<Arc<Replica>>>,
-    /// Replicas that aren't cleared, by slot.
-    pub(crate) slots: ArcSwap<ReplicaSlots>,
-    /// Number of replicas with stats. If it is 0, lookups skip the pressure of replicas.
-    pub(crate) reporting_count: Counter,
-    /// True once any replica has had stats from a heartbeat. Lookups then always read the pressure.
-    pub(crate) has_live_stats: AtomicBool,
-}
-
-/// Replicas of a domain that aren't cleared, by slot and by name.
-#[derive(Clone, Default)]
-pub(crate) struct ReplicaSlots {
-    /// Replicas sorted by name. A replica's index in this list is its *order*, which lookups compare instead of names.
-    sorted: Vec<SortedReplica>,
-    /// Order of the replica in each slot, or `NO_REPLICA`.
-    orders: Vec<u32>,
-    /// Replicas that lookups don't return, by slot. They have no order.
-    hidden: BTreeMap<u32, Arc<Replica>>,
-}
-
-/// A replica with a copy of its name, which saves lookups an indirection.
-#[derive(Clone)]
-pub(crate) struct SortedReplica {
-    pub(crate) replica: Arc<Replica>,
-    pub(crate) name: Arc<str>,
-}
-
-/// Replicas of a domain that doesn't exist.
-pub(crate) static NO_SLOTS: ReplicaSlots =
-    ReplicaSlots { sorted: Vec::new(), orders: Vec::new(), hidden: BTreeMap::new() };
-
-/// Order of an empty or hidden slot. It is out of range for `sorted`, so lookups need only the bounds check.
-const NO_REPLICA: u32 = u32::MAX;
-
-impl ReplicaSlots {
-    /// Replicas by order.
-    #[inline]
-    pub(crate) fn sorted(&self) -> &[SortedReplica] {
-        &self.sorted
-    }
-
-    /// Order of the replica in each slot. Greater than any valid order if the slot is empty or hidden.
-    #[inline]
-    pub(crate) fn orders(&self) -> &[u32] {
-        &self.orders
-    }
-
-    /// Order of the replica in a slot; `None` if the slot is empty or hidden.
-    fn order(&self, slot: u32) -> Option<u32> {
-        self.orders.get(slot as usize).copied().filter(|&order| order != NO_REPLICA)
-    }
-
-    /// Replica with this order.
-    #[inline]
-    pub(crate) fn by_order(&self, order: u32) -> Option<&SortedReplica> {
-        self.sorted.get(order as usize)
-    }
-
-    /// Replica in a slot, even if it is hidden.
-    pub(crate) fn get_including_hidden(&self, slot: u32) -> Option<&Arc<Replica>> {
-        self.get(slot).map(|sorted| &sorted.replica).or_else(|| self.hidden.get(&slot))
-    }
-
-    /// True if lookups must not return the replica in a slot.
-    pub(crate) fn is_hidden(&self, slot: u32) -> bool {
-        self.hidden.contains_key(&slot)
-    }
-
-    /// All replicas, including hidden ones.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<Replica>> {
-        self.sorted.iter().map(|sorted| &sorted.replica).chain(self.hidden.values())
-    }
-
-    /// Replica in a slot, unless it is hidden.
-    #[inline]
-    pub(crate) fn get(&self, slot: u32) -> Option<&SortedReplica> {
-        self.by_order(self.order(slot)?)
-    }
-
-    /// Puts a replica in its slot, where lookups find it. Replaces any replica in that slot, hidden or not.
-    pub(crate) fn insert(&mut self, replica: &Arc<Replica>) {
-        self.remove(replica.slot);
-        // The cast is lossless, because there are fewer than 2^32 slots.
-        let new_order = self.sorted.partition_point(|other| other.name < replica.name) as u32;
-        let name = Arc::clone(&replica.name);
-        self.sorted.insert(new_order as usize, SortedReplica { replica: Arc::clone(replica), name });
-        for order in &mut self.orders {
-            if *order != NO_REPLICA && *order >= new_order {
-                *order += 1;
-            }
-        }
-        let slot = replica.slot as usize;
-        if self.orders.len() <= slot {
-            self.orders.resize(slot + 1, NO_REPLICA);
-        }
-        self.orders[slot] = new_order;
-    }
-
-    /// Empties a slot.
-    pub(crate) fn remove(&mut self, slot: u32) {
-        self.hidden.remove(&slot);
-        let Some(old_order) = self.order(slot) else { return };
-        self.sorted.remove(old_order as usize);
-        self.orders[slot as usize] = NO_REPLICA;
-        for order in &mut self.orders {
-            if *order != NO_REPLICA && *order > old_order {
-                *order -= 1;
-            }
-        }
-        while self.orders.last() == Some(&NO_REPLICA) {
-            self.orders.pop();
-        }
-    }
-
-    /// Hides a replica from lookups. It keeps its slot.
-    pub(crate) fn hide(&mut self, replica: &Arc<Replica>) {
-        self.remove(replica.slot);
-        self.hidden.insert(replica.slot, Arc::clone(replica));
-    }
-}
-
 /// Scope: a (tenant, model, hash scheme).
 pub(crate) struct Scope {
     pub(crate) id: u64,
@@ -249,13 +68,32 @@ pub(crate) struct Scope {
     /// Length of `serving`.
     pub(crate) serving_count: Counter,
     /// Atomic storage of [`Scope::inferred_block_sizes`], padded with zeros.
-    pub(crate) block_tokens: [Counter; MAX_BLOCK_SIZES],
+    inferred_sizes: [Counter; MAX_BLOCK_SIZES],
 }
 
 impl Scope {
+    pub(crate) fn new(id: u64, number: u32, scheme: &str) -> Self {
+        Self {
+            id,
+            number,
+            scheme: scheme.into(),
+            entries: Counter::default(),
+            serving: ArcSwap::default(),
+            serving_count: Counter::default(),
+            inferred_sizes: Default::default(),
+        }
+    }
+
+    /// Publishes the first [`MAX_BLOCK_SIZES`] of `sizes`. Only for the writer.
+    pub(crate) fn set_inferred_block_sizes(&self, mut sizes: impl Iterator<Item = u32>) {
+        for stored in &self.inferred_sizes {
+            stored.set(sizes.next().map_or(0, u64::from));
+        }
+    }
+
     /// Block sizes in tokens that were inferred from the entries, the most common first.
     pub(crate) fn inferred_block_sizes(&self) -> impl Iterator<Item = u32> {
-        self.block_tokens.iter().filter_map(|size| u32::try_from(size.get()).ok()).filter(|tokens| *tokens > 0)
+        self.inferred_sizes.iter().filter_map(|size| u32::try_from(size.get()).ok()).filter(|tokens| *tokens > 0)
     }
 
     /// The most common of the inferred block sizes.
@@ -323,12 +161,12 @@ pub(crate) struct Replica {
     pub(crate) is_cleared: AtomicBool,
     /// Number of entries.
     pub(crate) entries: Counter,
-    /// Stats, if the replica reported any.
-    pub(crate) stats: ArcSwapOption<StatsReport>,
-    /// Copy of the pressure in the stats, for lookups.
-    pub(crate) pressure: PressureCell,
-    /// Stats of a registered engine, which lookups prefer. The writer never reads them.
-    pub(crate) live: LiveStats,
+    /// The latest stats from the log, if any.
+    pub(crate) logged_stats: ArcSwapOption<LoggedStats>,
+    /// Copy of the pressure in `logged_stats`, for lookups.
+    pub(crate) logged_pressure: PressureCell,
+    /// Stats from the latest heartbeat, which bypass the log. Lookups prefer them, and the writer never reads them.
+    pub(crate) live_stats: LiveStats,
 }
 
 impl Replica {
@@ -356,8 +194,8 @@ impl Replica {
     }
 
     /// Returns the latest stats from the log, with the time of their report.
-    pub(crate) fn logged_stats(&self) -> Option<TimedStats> {
-        self.stats.load().as_ref().map(|report| TimedStats { stats: report.stats, at_us: report.payload_us })
+    pub(crate) fn timed_logged_stats(&self) -> Option<TimedStats> {
+        self.logged_stats.load().as_ref().map(|logged| TimedStats { stats: logged.stats, at_us: logged.reported_us })
     }
 
     pub(crate) fn is_cleared(&self) -> bool {
@@ -367,10 +205,10 @@ impl Replica {
 
 /// The logged stats of a replica.
 #[derive(Copy, Clone, Debug, PartialEq)]
-pub(crate) struct StatsReport {
+pub(crate) struct LoggedStats {
     pub(crate) stats: Stats,
     /// Time at which `stats` were reported.
-    pub(crate) payload_us: u64,
+    pub(crate) reported_us: u64,
     /// Time of the latest report or keep-alive, from which the TTL runs.
     pub(crate) liveness_us: u64,
 }

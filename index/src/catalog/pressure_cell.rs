@@ -5,8 +5,8 @@ use crate::store::atomic_word::AtomicWord;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Set if the replica has stats.
-const HAS_REPORT: u64 = 1 << 32;
-/// Set while the writer changes the cell. Never set together with [`HAS_REPORT`].
+const HAS_STATS: u64 = 1 << 32;
+/// Set while the writer changes the cell. Never set together with [`HAS_STATS`].
 const IS_CHANGING: u64 = 1 << 33;
 /// Lowest bit of the version, which is above the flags.
 const VERSION_STEP: u64 = 1 << 34;
@@ -47,7 +47,7 @@ impl<W: AtomicWord> PressureCell<W> {
     #[inline]
     pub(crate) fn read(&self) -> PressureReading {
         let state = self.state.load(Ordering::Acquire);
-        if state & HAS_REPORT == 0 {
+        if state & HAS_STATS == 0 {
             return if state & IS_CHANGING == 0 { PressureReading::None } else { PressureReading::Changing };
         }
         // Acquire: a reader that sees a later time also sees below that `state` has changed.
@@ -59,14 +59,14 @@ impl<W: AtomicWord> PressureCell<W> {
     }
 
     /// Sets the pressure and its time, or none. Only for the writer.
-    pub(crate) fn set(&self, report: Option<TimedPressure>) {
+    pub(crate) fn set(&self, new: Option<TimedPressure>) {
         let version = self.state.load(Ordering::Relaxed).wrapping_add(VERSION_STEP) & VERSION_MASK;
-        let state = match report {
+        let state = match new {
             Some(TimedPressure { pressure, at_us }) => {
                 self.state.store(version | IS_CHANGING, Ordering::Relaxed);
                 // Release: pairs with the load of `at_us` in `read`.
                 self.at_us.store(at_us, Ordering::Release);
-                version | HAS_REPORT | u64::from(pressure.to_bits())
+                version | HAS_STATS | u64::from(pressure.to_bits())
             }
             None => version,
         };

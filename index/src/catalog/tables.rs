@@ -1,12 +1,14 @@
 //! Tables that the writer shares with readers. Readers never take a lock. Ids of names are never reused: otherwise a
 //! reader that has resolved a name just before its removal could read entries of another tenant.
+//!
+//! A *domain* is a tenant and a model. A *scope* adds a hash scheme, and a *partition* also an adapter.
 
 use crate::applied::IndexStatus;
+use crate::catalog::counter::Counter;
+use crate::catalog::directory::ReplicaDirectory;
 use crate::catalog::engines::EngineCatalog;
-use crate::catalog::names::{
-    Counter, Domain, Model, NamedItem, Partition, Replica, ReplicaBlockSize, ReplicaDirectory, Scope, ScopedReplica,
-    Tenant,
-};
+use crate::catalog::names::{Domain, Model, Partition, Replica, ReplicaBlockSize, Scope, ScopedReplica, Tenant};
+use crate::catalog::seeded_hash::SeededHash;
 use crate::catalog::settings::LookupSettings;
 use crate::overrides::EngineOverrides;
 use crate::store::SharedStore;
@@ -14,15 +16,12 @@ use crate::template::{Template, TemplateId};
 use arc_swap::ArcSwap;
 use papaya::{Equivalent, HashMap};
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher, Hash, Hasher};
+use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Arbitrary bits that make the store's seed differ from the seed of the names.
 const STORE_SEED_MASK: u64 = 0x9e37_79b9_7f4a_7c15;
-/// An arbitrary odd multiplier with evenly distributed bits.
-const HASH_MULTIPLIER: u64 = 0xd6e8_feb8_6659_fd93;
 
 /// All data that readers can access.
 pub(crate) struct Tables {
@@ -163,6 +162,17 @@ impl Tables {
     }
 }
 
+/// Item that a name refers to.
+#[derive(Clone)]
+pub(crate) enum NamedItem {
+    Tenant(Arc<Tenant>),
+    Model(Arc<Model>),
+    Domain(Arc<Domain>, Arc<ReplicaDirectory>),
+    Scope(Arc<Scope>),
+    Partition(Arc<Partition>),
+    Replica(Arc<Replica>),
+}
+
 /// The kind of item that a name refers to.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum NameKind {
@@ -207,35 +217,5 @@ impl Hash for NameRef<'_> {
 impl Equivalent<NameKey> for NameRef<'_> {
     fn equivalent(&self, key: &NameKey) -> bool {
         self.kind == key.kind && self.parent == key.parent && *self.name == *key.name
-    }
-}
-
-/// Seeded hash function for tables. Clients choose the names, so the seed must not be known to them.
-#[derive(Copy, Clone, Debug)]
-pub(crate) struct SeededHash(pub(crate) u64);
-
-impl BuildHasher for SeededHash {
-    type Hasher = SeededHasher;
-
-    fn build_hasher(&self) -> SeededHasher {
-        SeededHasher(self.0)
-    }
-}
-
-/// Hasher of [`SeededHash`].
-pub(crate) struct SeededHasher(u64);
-
-impl Hasher for SeededHasher {
-    fn write(&mut self, bytes: &[u8]) {
-        self.0 = xxh3_64_with_seed(bytes, self.0);
-    }
-
-    fn write_u64(&mut self, value: u64) {
-        let mixed = (self.0 ^ value).wrapping_mul(HASH_MULTIPLIER);
-        self.0 = mixed ^ (mixed >> 32);
-    }
-
-    fn finish(&self) -> u64 {
-        self.0
     }
 }

@@ -1,11 +1,13 @@
 //! Aggregate queries for operators: GetCacheState, the rows of GET /snapshot, and the models for metrics. They read
 //! the shared tables without locks and leave out the reserved tenant.
 //!
-//! Stats have two sources: reports in the log, and the heartbeats of registered engines, which bypass the log.
+//! Stats have two sources: deltas in the log, and the heartbeats of registered engines, which bypass the log.
 
+use crate::catalog::directory::ReplicaSlots;
 use crate::catalog::engines::EngineSummary;
-use crate::catalog::names::{Domain, NamedItem, Replica, ReplicaSlots};
-use crate::catalog::tables::{SeededHash, Tables};
+use crate::catalog::names::{Domain, Replica};
+use crate::catalog::seeded_hash::SeededHash;
+use crate::catalog::tables::{NamedItem, Tables};
 use crate::delta::{Stats, TimedStats};
 use crate::engine::ReplicaId;
 use crate::limits::RESERVED_TENANT;
@@ -33,8 +35,8 @@ pub struct CacheState {
 pub struct ReplicaStatus {
     /// Names.
     pub id: ReplicaId,
-    /// Hash scheme of its entries, the alphabetically first if there are several; empty if it has none.
-    pub scheme: Arc<str>,
+    /// Hash scheme of its entries, the alphabetically first if there are several; `None` if it serves none.
+    pub scheme: Option<Arc<str>>,
     /// Number of entries.
     pub entries: u64,
     /// Latest stats. Their time is when the replica was last heard of, which can be after it reported them.
@@ -65,8 +67,8 @@ pub struct ReplicaSummary {
     pub stats: Option<LatestStats>,
     /// Number of the replica's entries in the tenant.
     pub entries: u64,
-    /// Newest last-seen time of these entries in microseconds; 0 if there are none.
-    pub last_event_us: u64,
+    /// Newest last-seen time of these entries in microseconds; `None` if there are none.
+    pub last_event_us: Option<u64>,
 }
 
 /// Stats of a replica for the model under which it was last heard of. The alphabetically first model wins a tie.
@@ -74,7 +76,7 @@ pub struct ReplicaSummary {
 pub struct LatestStats {
     /// Model.
     pub model: Arc<str>,
-    /// Stats payload.
+    /// The reported values.
     pub stats: Stats,
     /// Last time that the replica was heard of, in microseconds.
     pub liveness_us: u64,
@@ -85,8 +87,8 @@ pub struct LatestStats {
 pub struct IndexSummary {
     /// Rows by tenant, then replica.
     pub replicas: Vec<ReplicaSummary>,
-    /// Tenants with their number of distinct prefixes, sorted.
-    pub tenants: Vec<(Arc<str>, u64)>,
+    /// Number of distinct prefixes of each tenant.
+    pub prefixes_by_tenant: BTreeMap<Arc<str>, u64>,
     /// Number of distinct prefixes of all tenants.
     pub total_prefixes: u64,
 }
@@ -113,7 +115,7 @@ pub(crate) fn replica_stats(tables: &Tables, tenant: &str, model: &str) -> Vec<R
     }
     if let Some((_, directory)) = tables.directory(tenant, model, &tables.names.guard()) {
         for replica in directory.reporting.load().iter() {
-            let Some(TimedStats { stats, at_us }) = replica.logged_stats() else { continue };
+            let Some(TimedStats { stats, at_us }) = replica.timed_logged_stats() else { continue };
             rows.push(ReportedStats { replica: Arc::clone(&replica.name), stats, reported_us: at_us });
         }
     }
@@ -134,7 +136,7 @@ pub(crate) fn replicas(tables: &Tables) -> Vec<ReplicaStatus> {
     for engine in catalog.iter() {
         let row = rows.entry(engine.id().clone()).or_insert_with_key(|id| ReplicaStatus {
             id: id.clone(),
-            scheme: Arc::default(),
+            scheme: None,
             entries: 0,
             stats: None,
             engine: None,
@@ -155,12 +157,12 @@ fn logged_replicas(tables: &Tables) -> Vec<ReplicaStatus> {
             continue;
         }
         for replica in directory.slots.load().iter() {
-            let report = replica.stats.load();
+            let logged = replica.logged_stats.load();
             rows.push(ReplicaStatus {
                 id: replica.id(),
-                scheme: schemes.get(&replica.domain_slot()).cloned().unwrap_or_default(),
+                scheme: schemes.get(&replica.domain_slot()).cloned(),
                 entries: replica.entries.get(),
-                stats: report.as_ref().map(|report| TimedStats { stats: report.stats, at_us: report.liveness_us }),
+                stats: logged.as_ref().map(|logged| TimedStats { stats: logged.stats, at_us: logged.liveness_us }),
                 engine: None,
             });
         }
@@ -191,7 +193,7 @@ pub(crate) fn replica_count(tables: &Tables) -> u64 {
 }
 
 /// All models with their number of distinct prefixes, sorted.
-pub(crate) fn models(tables: &Tables) -> Vec<(Arc<str>, u64)> {
+pub(crate) fn prefixes_by_model(tables: &Tables) -> Vec<(Arc<str>, u64)> {
     let mut models = Vec::new();
     for item in tables.names.pin().values() {
         // `domains` is 0 for a model that only the reserved tenant has.
@@ -215,7 +217,7 @@ pub(crate) fn summary(tables: &Tables, hash_seed: u64) -> IndexSummary {
     IndexSummary {
         replicas: builder.rows.into_values().collect(),
         total_prefixes: builder.prefixes_by_tenant.values().sum(),
-        tenants: builder.prefixes_by_tenant.into_iter().collect(),
+        prefixes_by_tenant: builder.prefixes_by_tenant,
     }
 }
 
@@ -254,9 +256,9 @@ impl SummaryBuilder {
                 continue;
             }
             for replica in directory.reporting.load().iter() {
-                let Some(report) = replica.stats.load_full() else { continue };
+                let Some(logged) = replica.logged_stats.load_full() else { continue };
                 let stats =
-                    LatestStats { model: Arc::clone(model), stats: report.stats, liveness_us: report.liveness_us };
+                    LatestStats { model: Arc::clone(model), stats: logged.stats, liveness_us: logged.liveness_us };
                 self.row(Arc::clone(&tenant.name), Arc::clone(&replica.name)).keep_if_latest(stats);
                 self.prefixes_by_tenant.entry(Arc::clone(&tenant.name)).or_insert(tenant.prefixes.get());
             }
@@ -278,7 +280,7 @@ impl SummaryBuilder {
     /// Finds or creates a row.
     fn row(&mut self, tenant: Arc<str>, replica: Arc<str>) -> &mut ReplicaSummary {
         let key = (Arc::clone(&tenant), Arc::clone(&replica));
-        self.rows.entry(key).or_insert(ReplicaSummary { tenant, replica, stats: None, entries: 0, last_event_us: 0 })
+        self.rows.entry(key).or_insert(ReplicaSummary { tenant, replica, stats: None, entries: 0, last_event_us: None })
     }
 }
 
@@ -295,8 +297,8 @@ impl ReplicaSummary {
 struct ReplicaEntries {
     replica: Arc<Replica>,
     entries: u64,
-    /// Newest last-seen time in microseconds.
-    newest_us: u64,
+    /// Newest last-seen time in microseconds; `None` if the engine was unregistered during the scan.
+    newest_us: Option<u64>,
 }
 
 /// Scans the store, and returns the totals of each replica that has visible entries.
@@ -308,15 +310,15 @@ fn entries_per_replica(tables: &Tables, hash_seed: u64) -> Vec<ReplicaEntries> {
     for_each_span(&tables.store, |partition, span| {
         let Some(slots) = slots_by_partition.get(&partition) else { return };
         let Some(replica) = slots.get_including_hidden(span.slot) else { return };
-        let empty = || ReplicaEntries { replica: Arc::clone(replica), entries: 0, newest_us: 0 };
+        let empty = || ReplicaEntries { replica: Arc::clone(replica), entries: 0, newest_us: None };
         let totals = by_replica.entry(Arc::as_ptr(replica)).or_insert_with(empty);
         totals.entries += u64::from(span.len());
-        totals.newest_us = totals.newest_us.max(span.seen_us);
+        totals.newest_us = totals.newest_us.max(Some(span.seen_us));
     });
     // A registered engine's entries store a period instead of an exact time, so use the time of its last report.
     let engines = tables.engines.load();
-    for totals in by_replica.values_mut().filter(|totals| period::is_registered(totals.newest_us)) {
-        totals.newest_us = engines.get(&totals.replica.id()).map_or(0, |engine| engine.state.load().last_report_us);
+    for totals in by_replica.values_mut().filter(|totals| totals.newest_us.is_some_and(period::is_registered)) {
+        totals.newest_us = engines.get(&totals.replica.id()).map(|engine| engine.state.load().last_report_us);
     }
     by_replica.into_values().collect()
 }

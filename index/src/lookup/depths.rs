@@ -24,7 +24,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         for block_size in self.block_sizes(Some(&names)).first_try {
             let mut fingerprints = Vec::new();
             // The sizes ascend, and a prompt that fills no block of this size fills no larger block either.
-            let Ok(resolved) = resolve(self.request, &rules, block_size, &mut fingerprints) else { break };
+            let Ok(resolved) = resolve(self.request, &rules, Some(block_size), &mut fingerprints) else { break };
             match resolved.keys {
                 // The hashes of the request are the same for all block sizes.
                 LookupKeys::Chain { hashes, .. } => return self.depths_in(hashes, &names),

@@ -1,8 +1,9 @@
 //! Explains one lookup: what was looked up, which gate (unmet condition) refused it, and for each replica where its
 //! match ends and how its score was computed. It runs the ordinary lookup, and then inspects the intermediate results.
 
-use crate::catalog::names::{NamedItem, Replica, ReplicaSlots};
-use crate::catalog::tables::{NO_PARENT, NameKind, Tables};
+use crate::catalog::directory::ReplicaSlots;
+use crate::catalog::names::Replica;
+use crate::catalog::tables::{NO_PARENT, NameKind, NamedItem, Tables};
 use crate::fingerprint;
 use crate::lookup::config::LookupRules;
 use crate::lookup::explanation::{Explanation, InputKind, LookupInput, ReplicaDepth, ReplicaMatch, RunEnd};
@@ -59,8 +60,8 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         Explanation {
             answer,
             input: None,
-            minimum_prefix_tokens: rules.minimum_prefix_tokens.unwrap_or(0),
-            minimum_matched_tokens: rules.minimum_matched_tokens.max(0),
+            minimum_prefix_tokens: rules.minimum_prefix_tokens,
+            minimum_matched_tokens: Some(rules.minimum_matched_tokens).filter(|&minimum| minimum > 0),
             routing_floor_score: rules.routing_floor_score,
             ttl_us: self.settings.ttl_us(self.request.tenant),
             serving_replicas: 0,
@@ -142,7 +143,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             matched_tokens: found.tokens,
             reported_tokens: 0,
             end: RunEnd::Complete,
-            next_hash: Vec::new(),
+            next_hash: None,
             tier: reported_tier(found.coldness),
             freshness: match_freshness,
             pressure_factor: pressure,
@@ -261,7 +262,7 @@ impl<B: AsRef<[u8]>> BlockHolders<'_, '_, B> {
         let last = next.checked_sub(1).and_then(|last| self.entry(last, slot));
         replica.reported_tokens = last.map_or(0, |last| last.tokens);
         let Some(hash) = self.keys.get(next) else { return };
-        replica.next_hash = hash.to_vec();
+        replica.next_hash = Some(hash.to_vec());
         replica.end = match self.entry(next, slot) {
             None => RunEnd::Missing,
             Some(entry) => freshness.time_since_expiry_us(entry.seen_us).map_or(RunEnd::Stopped, RunEnd::Expired),

@@ -1,7 +1,5 @@
 //! Explanation of a lookup as plain values. [`crate::lookup::explain`] creates it.
 //!
-//! The fields are copied to the admin API, so some use protobuf's 0 or empty value for "none".
-//!
 //! A *scope* is a tenant, model and hash scheme, and a *partition* is one adapter in a scope. A *run* is the leading
 //! blocks of a chain that one replica holds. A [`Gate`] is a condition for PREFIX_MATCH.
 
@@ -17,10 +15,10 @@ pub struct Explanation {
     pub answer: LookupAnswer,
     /// What was looked up; `None` if the request was refused before the index was read.
     pub input: Option<LookupInput>,
-    /// Fewest tokens that a request of the tenant must cover; 0 if there is no minimum.
-    pub minimum_prefix_tokens: i32,
-    /// Fewest tokens that a replica must hold; 0 if there is no minimum.
-    pub minimum_matched_tokens: i32,
+    /// Fewest tokens that a request of the tenant must cover, if there is a minimum.
+    pub minimum_prefix_tokens: Option<i32>,
+    /// Fewest tokens that a replica must hold, if there is a minimum.
+    pub minimum_matched_tokens: Option<i32>,
     /// Score that the best replica must reach for a PREFIX_MATCH.
     pub routing_floor_score: f32,
     /// Time to live of the tenant's entries in microseconds.
@@ -99,8 +97,8 @@ pub struct ReplicaMatch {
     pub reported_tokens: i32,
     /// Why the replica's run ends.
     pub end: RunEnd,
-    /// Hash of the next block; empty if there is none.
-    pub next_hash: Vec<u8>,
+    /// Hash of the next block; `None` if the run is complete.
+    pub next_hash: Option<Vec<u8>>,
     /// Coldest cache tier among the matched blocks: 1 to 3, or 0 if unspecified.
     pub tier: i32,
     /// Freshness of the oldest matched block, from 1 down to 0 at the TTL.

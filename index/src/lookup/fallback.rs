@@ -25,7 +25,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
 
     fn tenant_hot_score(&self, replica: &Replica) -> Option<ReplicaScore> {
         let config = self.config;
-        let TimedStats { stats, at_us } = replica.live.get().or_else(|| replica.logged_stats())?;
+        let TimedStats { stats, at_us } = replica.live_stats.get().or_else(|| replica.timed_logged_stats())?;
         let recency = scoring::recency(self.now_us, at_us, config.tenant_hot_max_age_us);
         if recency <= 0.0 || stats.hit_rate < config.tenant_hot_min_hit_rate || replica.is_cleared() {
             return None;
@@ -84,7 +84,7 @@ fn empty_engines<'a>(registered: &'a [Arc<SharedEngine>], serving: &[Arc<Replica
             serving_before += 1;
         }
         let is_serving = serving.get(serving_before).is_some_and(|next| *next.name == *replica);
-        if !is_serving && !engine.is_hidden() {
+        if !is_serving && engine.is_active() {
             empty.push(EmptyEngine { replica, position: serving_before + empty.len() });
         }
     }

@@ -34,14 +34,14 @@ pub(crate) fn record(tables: &Tables, id: &ReplicaId, heartbeat: Heartbeat) -> R
     if let Some((domain, directory)) = tables.directory(&id.tenant, &id.model, &guard)
         && let Some(replica) = tables.replica(domain.id, &id.replica, &guard)
     {
-        replica.live.set(heartbeat);
-        directory.has_live_stats.store(true, Ordering::Relaxed);
+        replica.live_stats.set(heartbeat);
+        directory.record_heartbeat();
     }
     Ok(())
 }
 
-/// True if a report must be logged even without changes. A heartbeat can replace it only if the engine is registered
-/// with `epoch`, is active, and has reported before.
+/// True if the engine's next delta must be logged even without changes. A heartbeat can replace it only if the engine
+/// is registered with `epoch`, is active, and has reported before.
 pub(crate) fn needs_report(tables: &Tables, id: &ReplicaId, epoch: u64) -> bool {
     let engines = tables.engines.load();
     let Some(registered) = engines.get(id) else { return true };

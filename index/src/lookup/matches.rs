@@ -1,6 +1,6 @@
 //! Finds how many leading blocks of a chain each replica holds, without ranking them.
 
-use crate::catalog::names::{NO_SLOTS, ReplicaSlots};
+use crate::catalog::directory::{NO_SLOTS, ReplicaSlots};
 use crate::catalog::tables::Tables;
 use crate::delta::Update;
 use crate::limits::RESERVED_TENANT;

@@ -10,9 +10,6 @@ use crate::lookup::replica_set::ReplicaSet;
 use crate::lookup::sort::SortKey;
 use crate::store::chain_lookup::Match;
 
-/// The value of `min_tokens` that keeps all matches.
-pub(crate) const ANY_TOKENS: i32 = i32::MIN;
-
 /// A match with more tokens than the shortest matches.
 struct LongerMatch {
     tokens: i32,
@@ -41,13 +38,13 @@ impl Ranking {
     /// Sets the tokens of each match, and separates the shortest matches from the longer ones. `orders` has the replica
     /// order by slot. Matches with fewer than `min_tokens` are left out.
     #[inline]
-    pub(crate) fn group(&mut self, orders: &[u32], min_tokens: i32, tokens_of: impl Fn(&Match) -> i32) {
+    pub(crate) fn group(&mut self, orders: &[u32], min_tokens: Option<i32>, tokens_of: impl Fn(&Match) -> i32) {
         let mut fewest_tokens = i32::MAX;
         for found in &mut self.matches {
             found.tokens = tokens_of(found);
             fewest_tokens = fewest_tokens.min(found.tokens);
         }
-        self.shortest_tokens = fewest_tokens.max(min_tokens);
+        self.shortest_tokens = min_tokens.map_or(fewest_tokens, |minimum| fewest_tokens.max(minimum));
         self.separate(orders);
     }
 
@@ -254,7 +251,7 @@ mod tests {
                 _ => Some(1.0 / at_least as f32),
             };
             ranking.matches.clone_from(&matches);
-            ranking.group(&orders, 1, tokens_of);
+            ranking.group(&orders, Some(1), tokens_of);
             ranking.rank(weight_of, score_of);
 
             let countable = countable_matches(&matches, &orders);

@@ -68,9 +68,13 @@ fn has_chain_fields<B>(request: &LookupRequest<'_, B>) -> bool {
 
 /// Input that the keys are taken from.
 pub(crate) enum KeySource<'a> {
+    /// The request's `block_hashes`.
     Chain,
+    /// The request's `prefix_hash`.
     Hash,
+    /// The request's `token_ids`, or the tokens of its prompt text.
     Tokens(&'a [u32]),
+    /// A prompt text whose tokens are unknown.
     Untokenized,
     Nothing,
 }
@@ -102,12 +106,13 @@ pub(crate) fn needs_block_size<B>(request: &LookupRequest<'_, B>, rules: &Lookup
 }
 
 /// Determines the keys to look up, or the gate that refuses the request before the index is read.
-/// `block_size` is the number of tokens of a block. `hash_buffer` receives the hashes that are computed from tokens.
+/// `block_size` is the number of tokens of a block, and is used only if the request [`needs_block_size`].
+/// `hash_buffer` receives the hashes that are computed from tokens.
 #[inline(always)]
 pub(crate) fn resolve<'a, B>(
     request: &LookupRequest<'a, B>,
     rules: &LookupRules,
-    block_size: u32,
+    block_size: Option<u32>,
     hash_buffer: &'a mut Vec<[u8; 8]>,
 ) -> Result<ResolvedKeys<'a, B>, Gate> {
     if lacks_required_chain(request, rules) {
@@ -157,13 +162,14 @@ fn resolve_tokens<'a, B>(
     tokens: &[u32],
     root: Option<u64>,
     rules: &LookupRules,
-    block_size: u32,
+    block_size: Option<u32>,
     hash_buffer: &'a mut Vec<[u8; 8]>,
 ) -> Result<ResolvedKeys<'a, B>, Gate> {
     if tokens.len() > limits::MAX_LOOKUP_TOKENS {
         return Err(Gate::Untokenized);
     }
-    let block_size = block_size.max(1);
+    // A missing or zero size must not make a lookup panic.
+    let block_size = block_size.unwrap_or(1).max(1);
     hash_buffer.clear();
     let hashes = fingerprint::chain_from(root, tokens, block_size as usize).map(fingerprint::to_bytes);
     hash_buffer.extend(hashes);
@@ -198,7 +204,7 @@ mod tests {
     /// Describes in a few words what a request resolves to.
     fn outcome(request: &LookupRequest<'_, &[u8]>, rules: &LookupRules) -> String {
         let mut buffer = Vec::new();
-        match resolve(request, rules, 16, &mut buffer).map(|resolved| resolved.keys) {
+        match resolve(request, rules, Some(16), &mut buffer).map(|resolved| resolved.keys) {
             Ok(LookupKeys::Chain { hashes, .. }) => format!("chain of {}", hashes.len()),
             Ok(LookupKeys::ComputedChain { hashes, block_tokens }) => {
                 format!("{} blocks of {block_tokens}", hashes.len())

@@ -1,6 +1,6 @@
 //! Answers that borrow from the index, so that they can be written to the wire without copying names.
 
-use crate::catalog::names::ReplicaSlots;
+use crate::catalog::directory::ReplicaSlots;
 use crate::command::EntryAccesses;
 use crate::lookup::ranking::Ranking;
 use crate::lookup::reason::{Gate, Reason};

@@ -1,7 +1,9 @@
 //! Cache of the last scopes (tenant, model and hash scheme) that a thread has looked up. Gateways mostly name the same
 //! few scopes, and a result stays valid until any name is added to or removed from the catalog.
 
-use crate::catalog::names::{Domain, Partition, ReplicaDirectory, Scope, is_same_name};
+use crate::catalog::directory::ReplicaDirectory;
+use crate::catalog::names::{Domain, Partition, Scope};
+use crate::catalog::same_name::is_same_name;
 use crate::catalog::tables::Tables;
 use crate::lookup::request::LookupRequest;
 use std::sync::Arc;

@@ -84,10 +84,10 @@ pub(crate) fn distinguishing_power(matching: usize, total: usize) -> f32 {
     }
 }
 
-/// Recency of a stats payload: 1 if it was just received, falling to 0 at `max_age_us`. With a maximum age of 0, no
-/// payload is recent.
-pub(crate) fn recency(now_us: u64, payload_us: u64, max_age_us: u64) -> f32 {
-    if max_age_us == 0 { 0.0 } else { Freshness::new(now_us, max_age_us).of(payload_us) }
+/// Recency of a replica's stats: 1 if they were just reported, falling to 0 at `max_age_us`. With a maximum age of 0,
+/// no stats are recent.
+pub(crate) fn recency(now_us: u64, reported_us: u64, max_age_us: u64) -> f32 {
+    if max_age_us == 0 { 0.0 } else { Freshness::new(now_us, max_age_us).of(reported_us) }
 }
 
 /// Score of a match. `slo_weight` comes from [`slo_weight`], and `power` from [`distinguishing_power`].
@@ -134,9 +134,9 @@ mod tests {
 
     #[test]
     fn pressure_factor_stays_between_0_and_1() {
-        for (weight, pressure, expected) in
-            [(1.0, 0.9, 0.1), (1.0, 2.0, 0.0), (1.0, -0.5, 1.0), (0.0, 1.0, 1.0), (2.0, 0.25, 0.5), (1.0, 0.0, 1.0)]
-        {
+        let rows =
+            [(1.0, 0.9, 0.1), (1.0, 2.0, 0.0), (1.0, -0.5, 1.0), (0.0, 1.0, 1.0), (2.0, 0.25, 0.5), (1.0, 0.0, 1.0)];
+        for (weight, pressure, expected) in rows {
             assert!((pressure_factor(weight, pressure) - expected).abs() < 1e-6, "{weight} {pressure}");
         }
         assert_eq!(pressure_factor(f32::INFINITY, 0.0), 1.0);
@@ -145,26 +145,24 @@ mod tests {
     #[test]
     fn slo_factor_needs_a_tight_objective() {
         let config = RankConfig::default();
-        for (ttft, freshness, expected) in
-            [(0, 1.0, 1.0), (-1, 1.0, 1.0), (1, 1.0, 2.0), (199, 0.5, 1.5), (200, 1.0, 1.0), (500, 1.0, 1.0)]
-        {
+        let rows = [(0, 1.0, 1.0), (-1, 1.0, 1.0), (1, 1.0, 2.0), (199, 0.5, 1.5), (200, 1.0, 1.0), (500, 1.0, 1.0)];
+        for (ttft, freshness, expected) in rows {
             assert_eq!(slo_factor(slo_weight(&config, ttft), freshness), expected, "{ttft}");
         }
     }
 
     #[test]
     fn distinguishing_power_falls_with_the_number_of_matches() {
-        for (matching, total, expected) in
-            [(0, 0, 1.0), (1, 1, 1.0), (1, 2, 0.5), (2, 2, 0.0), (3, 2, 0.0), (1, 4, 0.75)]
-        {
+        let rows = [(0, 0, 1.0), (1, 1, 1.0), (1, 2, 0.5), (2, 2, 0.0), (3, 2, 0.0), (1, 4, 0.75)];
+        for (matching, total, expected) in rows {
             assert_eq!(distinguishing_power(matching, total), expected, "{matching} of {total}");
         }
     }
 
     #[test]
     fn recency_is_0_without_a_maximum_age() {
-        for (now, payload, max, expected) in [(10, 10, 0, 0.0), (10, 10, 5, 1.0), (10, 5, 5, 0.0), (12, 10, 4, 0.5)] {
-            assert_eq!(recency(now, payload, max), expected, "{now} {payload} {max}");
+        for (now, reported, max, expected) in [(10, 10, 0, 0.0), (10, 10, 5, 1.0), (10, 5, 5, 0.0), (12, 10, 4, 0.5)] {
+            assert_eq!(recency(now, reported, max), expected, "{now} {reported} {max}");
         }
     }
 }

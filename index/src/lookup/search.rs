@@ -1,12 +1,13 @@
-//! Runs one lookup by combining the steps that [`crate::lookup`] lists. A *gate* is a condition for PREFIX_MATCH that
-//! the lookup didn't meet. The answer borrows from the index, so it is passed to a callback instead of being returned.
+//! Runs one lookup by combining the steps that [`crate::lookup`] lists. A *gate* is a condition for PREFIX_MATCH.
+//! The answer borrows from the index, so it is passed to a callback instead of being returned.
 //!
 //! A *scope* is a tenant, model and hash scheme, and a *partition* is one adapter in a scope. A *run* is the leading
 //! blocks of a chain that one replica holds, and its *depth* is their number. A replica's *slot* is its number in the
 //! store, and its *order* is its position among the sorted replica ids.
 
+use crate::catalog::directory::{NO_SLOTS, ReplicaSlots};
 use crate::catalog::engines::ScopeNames;
-use crate::catalog::names::{NO_SLOTS, Replica, ReplicaSlots};
+use crate::catalog::names::Replica;
 use crate::catalog::pressure_cell::{PressureReading, TimedPressure};
 use crate::catalog::settings::LookupSettings;
 use crate::catalog::tables::Tables;
@@ -15,7 +16,7 @@ use crate::delta::PackedHashes;
 use crate::limits::{MAX_ACCESSES, RESERVED_TENANT};
 use crate::lookup::block_size::LookupSizes;
 use crate::lookup::config::{LookupRules, RankConfig};
-use crate::lookup::ranking::{ANY_TOKENS, Ranking};
+use crate::lookup::ranking::Ranking;
 use crate::lookup::reason::{Gate, Reason};
 use crate::lookup::request::{LookupRequest, ReplicaScore};
 use crate::lookup::resolve::{LookupKeys, ResolvedKeys, needs_block_size, resolve};
@@ -27,12 +28,9 @@ use crate::lookup::weight_rule::WeightRule;
 use crate::lookup::{block_size, resume_points, scoring, thresholds};
 use crate::store::chain_lookup::{self, ChainProbe, Match};
 use std::cmp::Reverse;
-use std::sync::atomic::Ordering;
 
 /// A match of a chain counts only if it has at least this many tokens.
 const MIN_RUN_TOKENS: i32 = 1;
-/// Block size for a request that already has hashes.
-const IGNORED_BLOCK_SIZE: u32 = 0;
 /// Pressure factor of a replica without recent stats. It leaves the score unchanged.
 const NEUTRAL_FACTOR: f32 = 1.0;
 
@@ -140,7 +138,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     }
 
     /// Answers the lookup by hashing its tokens with each of the ascending `block_sizes`. The list is empty for a
-    /// request with hashes, for which `resolve` ignores the size.
+    /// request that has no tokens to hash.
     #[inline]
     fn answer_with_sizes<R>(
         &self,
@@ -151,8 +149,9 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     ) -> R {
         let LookupScratch { fingerprints, ranking, token_sums, scope_cache, reader_slot_hint, .. } = scratch;
         let names = scope_cache.find(self.tables, self.request);
-        let (block_size, larger_sizes) = block_sizes.split_first().unwrap_or((&IGNORED_BLOCK_SIZE, &[]));
-        let resolved = match resolve(self.request, rules, *block_size, fingerprints) {
+        let smallest_size = block_sizes.first().copied();
+        let larger_sizes = block_sizes.get(1..).unwrap_or_default();
+        let resolved = match resolve(self.request, rules, smallest_size, fingerprints) {
             Ok(resolved) => resolved,
             Err(gate) => return on_result(&AnswerRef::refused_early(gate), None),
         };
@@ -276,7 +275,8 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     ) {
         let Query { resolved, rules, slots, .. } = *query;
         let mut fingerprints = Vec::new();
-        let Ok(larger) = resolve(self.request, rules, block_size, &mut fingerprints) else { return };
+        // The prompt may be too short for this size. The matches of the smaller sizes are still valid.
+        let Ok(larger) = resolve(self.request, rules, Some(block_size), &mut fingerprints) else { return };
         let earlier = std::mem::take(&mut ranking.matches);
         Buffers { ranking, token_sums: &mut Vec::new() }.find_matches(self, probe, &larger.keys, slots);
         if let LookupKeys::ComputedChain { block_tokens, .. } = resolved.keys {
@@ -288,7 +288,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         ranking.matches.extend(earlier);
         ranking.matches.sort_by_key(|found| (found.slot, Reverse(found.tokens)));
         ranking.matches.dedup_by_key(|found| found.slot);
-        ranking.group(slots.orders(), ANY_TOKENS, |found| found.tokens);
+        ranking.group(slots.orders(), None, |found| found.tokens);
     }
 
     /// Returns the probe for the request's partition, or `None` if the adapter has no entries.
@@ -320,7 +320,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let pressure_factor_of =
             |order| slots.by_order(order).map_or(NEUTRAL_FACTOR, |slot| self.pressure_factor(&slot.replica, ttl_us));
         let directory = &names.directory;
-        let has_stats = directory.reporting_count.get() > 0 || directory.has_live_stats.load(Ordering::Relaxed);
+        let has_stats = directory.may_have_stats();
         // Branch outside the loop, so that a ranking without stats never reads the replicas.
         if has_stats {
             ranking.rank(weight_of, move |found, order, weight| score_of(found, pressure_factor_of(order), weight));
@@ -383,7 +383,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let unknown = self.name_without_entries()?;
         // The names of an active engine are known before the engine has cached anything.
         let engines = self.tables.engines.load();
-        let has_active_engine = engines.of_scope(self.scope_names()).iter().any(|engine| !engine.is_hidden());
+        let has_active_engine = engines.of_scope(self.scope_names()).iter().any(|engine| engine.is_active());
         Some(if has_active_engine { Gate::NoMatch } else { unknown })
     }
 
@@ -404,15 +404,15 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
 /// Returns the pressure from a replica's heartbeat, or else from its logged stats.
 #[inline]
 fn latest_pressure(replica: &Replica) -> Option<TimedPressure> {
-    if let Some(live) = replica.live.pressure() {
+    if let Some(live) = replica.live_stats.pressure() {
         return Some(live);
     }
-    match replica.pressure.read() {
+    match replica.logged_pressure.read() {
         PressureReading::None => None,
         PressureReading::Reported(reported) => Some(reported),
         // The writer is updating the cell, so read the same value from the full stats.
         PressureReading::Changing => {
-            let logged = replica.logged_stats()?;
+            let logged = replica.timed_logged_stats()?;
             Some(TimedPressure { pressure: logged.stats.pressure, at_us: logged.at_us })
         }
     }
@@ -450,7 +450,7 @@ impl Buffers<'_> {
             }
             LookupKeys::Exact(hash) => {
                 probe.exact(store, hash, matches);
-                self.ranking.group(slots.orders(), ANY_TOKENS, |found| found.tokens);
+                self.ranking.group(slots.orders(), None, |found| found.tokens);
             }
         }
     }
@@ -469,7 +469,7 @@ impl Buffers<'_> {
             sum = sum.saturating_add(count);
             sum
         }));
-        self.ranking.group(slots.orders(), MIN_RUN_TOKENS, |found| {
+        self.ranking.group(slots.orders(), Some(MIN_RUN_TOKENS), |found| {
             let Some(last_block) = (found.depth as usize).checked_sub(1) else { return 0 };
             sums.get(last_block).copied().unwrap_or(0)
         });
@@ -480,9 +480,10 @@ impl Buffers<'_> {
         // The casts are exact: a chain is far shorter than 2^31 blocks.
         // A plain multiplication is faster, so saturate only if the longest run would overflow.
         if block_tokens.checked_mul(blocks as i32).is_some() {
-            self.ranking.group(slots.orders(), MIN_RUN_TOKENS, |found| block_tokens * found.depth as i32);
+            self.ranking.group(slots.orders(), Some(MIN_RUN_TOKENS), |found| block_tokens * found.depth as i32);
         } else {
-            self.ranking.group(slots.orders(), MIN_RUN_TOKENS, |found| block_tokens.saturating_mul(found.depth as i32));
+            let tokens_of = |found: &Match| block_tokens.saturating_mul(found.depth as i32);
+            self.ranking.group(slots.orders(), Some(MIN_RUN_TOKENS), tokens_of);
         }
     }
 }

@@ -37,10 +37,12 @@ mod tests {
     #[test]
     fn sort_keys_follow_the_order_of_scores() {
         let scores = [f32::NEG_INFINITY, -2.5, -f32::MIN_POSITIVE, 0.0, 1e-9, 64.0, 64.5, f32::MAX, f32::INFINITY];
-        for (at, a) in scores.iter().enumerate() {
-            assert_eq!(SortKey::new(*a, 7).score(), *a);
-            assert!(SortKey::new(*a, 1) < SortKey::new(*a, 2));
-            assert!(scores[..at].iter().all(|b| SortKey::new(*a, u32::MAX) < SortKey::new(*b, 0)));
+        for (at, &score) in scores.iter().enumerate() {
+            assert_eq!(SortKey::new(score, 7).score(), score);
+            assert!(SortKey::new(score, 1) < SortKey::new(score, 2), "the order breaks a tie at {score}");
+            for &lower in &scores[..at] {
+                assert!(SortKey::new(score, u32::MAX) < SortKey::new(lower, 0), "{score} comes before {lower}");
+            }
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A [`Gate`] names the condition that a lookup didn't meet.
 
-use crate::catalog::names::ReplicaSlots;
+use crate::catalog::directory::ReplicaSlots;
 use crate::lookup::config::LookupRules;
 use crate::lookup::reason::Gate;
 use crate::lookup::request::LookupRequest;

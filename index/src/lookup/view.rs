@@ -232,7 +232,7 @@ impl View {
         heartbeats
     }
 
-    /// True if an engine's report of this epoch must be logged even if it has no changes.
+    /// True if an engine must send a report in this epoch, whose delta is logged even if it has no changes.
     pub fn needs_report(&self, id: &ReplicaId, epoch: u64) -> bool {
         heartbeats::needs_report(&self.tables, id, epoch)
     }
@@ -253,7 +253,7 @@ impl View {
 
     /// Returns a warning for the producer if the hash length or block size of an update differs from the engines that
     /// are registered for its tenant, model and hash scheme.
-    pub fn contradiction(&self, update: &Update) -> Option<String> {
+    pub fn contradiction_warning(&self, update: &Update) -> Option<String> {
         self.tables.engines.load().contradiction_warning(update)
     }
 
@@ -283,8 +283,8 @@ impl View {
     }
 
     /// All models with their number of distinct prefixes, sorted. Leaves out the reserved tenant.
-    pub fn models(&self) -> Vec<(Arc<str>, u64)> {
-        aggregates::models(&self.tables)
+    pub fn prefixes_by_model(&self) -> Vec<(Arc<str>, u64)> {
+        aggregates::prefixes_by_model(&self.tables)
     }
 
     /// Rows of GET /snapshot. Scans the whole index.

@@ -117,7 +117,9 @@ impl<'n> PageBuilder<'n> {
     pub(crate) fn finish_page(&mut self) {
         let hashes = std::mem::take(&mut self.hashes);
         // Packing can't fail: stored hashes are shorter than 255 bytes.
-        if let Some(hashes) = PackedHashes::pack(&hashes).filter(|hashes| !hashes.is_empty()) {
+        if let Some(hashes) = PackedHashes::pack(&hashes)
+            && !hashes.is_empty()
+        {
             self.records.push(SnapshotRecord::Entries(EntryPage {
                 replicas: std::mem::take(&mut self.replicas),
                 partitions: std::mem::take(&mut self.partitions),

@@ -7,7 +7,7 @@
 //!
 //! When much memory is free, long runs of free pages are *released*: returned to the system.
 
-use crate::store::memory::{CHUNK_GRANULES, Memory};
+use crate::store::memory::{CHUNK_GRANULES, Memory, OutOfMemory};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Granules of a page.
@@ -150,16 +150,19 @@ impl Allocator {
         self.used_granules
     }
 
-    /// Allocates at least `granules` and returns the first; `None` if the memory is exhausted or the size exceeds a
+    /// Allocates at least `granules` and returns the first. Fails if the memory is exhausted or the size exceeds a
     /// chunk. The granules keep their old content.
-    pub(crate) fn allocate(&mut self, memory: &Memory, granules: u32) -> Option<u32> {
+    pub(crate) fn allocate(&mut self, memory: &Memory, granules: u32) -> Result<u32, OutOfMemory> {
         let granules = granules.max(1);
         let first = match self.class(granules) {
-            Some(class) => self.allocate_piece(memory, class)?,
-            None => self.allocate_pages(memory, granules.div_ceil(PAGE_GRANULES), 1)? * PAGE_GRANULES,
+            Some(class) => self.allocate_piece(memory, class).ok_or(OutOfMemory)?,
+            None => {
+                let pages = granules.div_ceil(PAGE_GRANULES);
+                self.allocate_pages(memory, pages, 1).ok_or(OutOfMemory)? * PAGE_GRANULES
+            }
         };
         self.used_granules += u64::from(self.rounded(granules));
-        Some(first)
+        Ok(first)
     }
 
     /// Frees an allocation. Its size must be the size that was passed to [`Allocator::allocate`].

@@ -74,8 +74,8 @@ struct Suffix<'h, B> {
     hashes: &'h [B],
     /// Key of the first hash in the table.
     table_hash: u64,
-    /// Length of the first hash.
-    hash_bytes: usize,
+    /// Length of the first hash in bytes.
+    width: usize,
 }
 
 /// Consecutive hashes of a chain that were found in one slab. Unlike a [`Segment`], they may repeat earlier hashes.
@@ -138,17 +138,17 @@ impl ChainProbe {
     fn suffix<'h, B: AsRef<[u8]>>(&self, shared: &SharedStore, hashes: &'h [B], depth: u32) -> Option<Suffix<'h, B>> {
         let hashes = hashes.get(depth as usize..)?;
         let first = hashes.first()?.as_ref();
-        Some(Suffix { hashes, table_hash: shared.table.hash(self.domain, first), hash_bytes: first.len() })
+        Some(Suffix { hashes, table_hash: shared.table.hash(self.domain, first), width: first.len() })
     }
 
     /// Finds the slab that contains the first hash of `suffix`.
     #[inline]
     fn find_slab<'m, B: AsRef<[u8]>>(&self, shared: &'m SharedStore, suffix: Suffix<'_, B>) -> Option<SlabHit<'m>> {
         let SharedStore { memory, table, .. } = shared;
-        let Suffix { hashes, table_hash, hash_bytes } = suffix;
+        let Suffix { hashes, table_hash, width } = suffix;
         let mut found = None;
         table.find(memory, table_hash, |at| {
-            Slab::prefetch(memory, at, hash_bytes);
+            Slab::prefetch(memory, at, width);
             let slab = Slab::at(memory, at.granule);
             if slab.partition_id() != self.partition {
                 return false;
@@ -219,7 +219,7 @@ impl ChainProbe {
                 if let Some(next) = &remaining
                     && let Some(at) = table.first_candidate(memory, next.table_hash)
                 {
-                    Slab::prefetch(memory, at, next.hash_bytes);
+                    Slab::prefetch(memory, at, next.width);
                 }
             };
 

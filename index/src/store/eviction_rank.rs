@@ -22,7 +22,13 @@ pub(crate) struct RankedEntry {
     pub(crate) span_has_more: bool,
 }
 
-/// A replica, identified by the id of its domain and its slot in that domain.
+/// A candidate for eviction whose hash hasn't been read.
+struct RankedPosition {
+    rank: EvictionRank,
+    position: u32,
+}
+
+/// A replica, identified by the id of its domain (tenant and model) and its slot in that domain.
 #[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct DomainSlot {
     pub(crate) domain: u64,
@@ -117,16 +123,16 @@ impl Store {
                 if position != next.position && bound.is_some_and(|bound| rank >= bound) {
                     break;
                 }
-                entries.push((rank, position));
+                entries.push(RankedPosition { rank, position });
             }
         }
         if entries.len() > limit {
-            entries.select_nth_unstable_by(limit - 1, |(a_rank, a_position), (b_rank, b_position)| {
-                by_rank_then_hash(*a_rank, *b_rank, || slab.cmp_hashes(*a_position, *b_position))
+            entries.select_nth_unstable_by(limit - 1, |a, b| {
+                by_rank_then_hash(a.rank, b.rank, || slab.cmp_hashes(a.position, b.position))
             });
             entries.truncate(limit);
         }
-        into_ranges(entries.into_iter().map(|(_, position)| position).collect())
+        into_ranges(entries.into_iter().map(|entry| entry.position).collect())
     }
 
     /// Spans of a replica in a slab that were last seen exactly at `seen_us`, ascending by position.

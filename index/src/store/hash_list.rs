@@ -1,8 +1,8 @@
-//! Copies of many hashes in one allocation.
+//! Copies of many hashes in one allocation. A *slab* stores adjacent hashes, see [`crate::store`].
 
+use crate::block_hash::Block;
 use crate::store::positions::PositionRange;
 use crate::store::slab::{self, Slab};
-use crate::store::span_list::Block;
 use std::sync::atomic::Ordering;
 
 /// Hashes of the same width. Each is padded to whole words, as in a slab, so that it is copied word by word.
@@ -15,23 +15,18 @@ pub(crate) struct HashList {
 impl HashList {
     /// Copies the hashes of blocks, which must have the same width.
     pub(crate) fn of_blocks(blocks: &[Block<'_>]) -> Self {
-        let width = blocks.first().map_or(0, |(hash, _)| hash.len() as u32);
+        let width = blocks.first().map_or(0, |block| block.hash.len() as u32);
         let word = |bytes: &[u8]| slab::padded_word(bytes).to_le_bytes();
         let mut words = Vec::with_capacity(blocks.len() * slab::words_per_hash(width));
         if slab::words_per_hash(width) == 1 {
             // Fast path for the usual width.
-            words.extend(blocks.iter().map(|(hash, _)| word(hash)));
+            words.extend(blocks.iter().map(|block| word(block.hash)));
         } else {
-            for (hash, _) in blocks {
-                words.extend(hash.chunks(8).map(word));
+            for block in blocks {
+                words.extend(block.hash.chunks(8).map(word));
             }
         }
         Self { width, words }
-    }
-
-    /// Memory of the hashes in bytes.
-    pub(crate) fn bytes(&self) -> usize {
-        size_of_val(self.words.as_slice())
     }
 
     /// Copies the hashes in these ranges of a slab's positions.
@@ -43,6 +38,11 @@ impl HashList {
             words.extend(part.iter().map(|word| word.load(Ordering::Relaxed).to_le_bytes()));
         }
         Self { width, words }
+    }
+
+    /// Memory of the hashes in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        size_of_val(self.words.as_slice())
     }
 
     /// Number of hashes.
@@ -68,10 +68,10 @@ mod tests {
     fn keeps_hashes_of_any_width() {
         let bytes: Vec<u8> = (1..=255).collect();
         for width in 1..=MAX_HASH_BYTES {
-            let blocks: Vec<Block<'_>> = bytes.windows(width).take(3).map(|hash| (hash, 16)).collect();
+            let blocks: Vec<Block<'_>> = bytes.windows(width).take(3).map(|hash| Block { hash, tokens: 16 }).collect();
             let list = HashList::of_blocks(&blocks);
             assert_eq!(list.len(), 3);
-            assert!(list.iter().eq(blocks.iter().map(|(hash, _)| *hash)), "width {width}");
+            assert!(list.iter().eq(blocks.iter().map(|block| block.hash)), "width {width}");
         }
     }
 }

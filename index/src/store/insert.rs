@@ -5,13 +5,15 @@
 //! [`crate::store`]. A *key* is a block hash in a partition; the table finds it by its 64-bit *table hash*. The
 //! *width* of a hash is its length in bytes. A *pre-image* is a slab as it was when the current snapshot began.
 
+use crate::block_hash::Block;
 use crate::digest::EntryDigester;
 use crate::store::memory::OutOfMemory;
 use crate::store::positions::{PositionRange, SlabPosition};
 use crate::store::slab::{self, Shape, Slab};
-use crate::store::span_list::{Block, EntryAttributes, cut_into_spans, join, push_keeping_accesses};
+use crate::store::span_list::{EntryAttributes, cut_into_spans, join, push_keeping_accesses};
 use crate::store::table::{KeyLocation, SharedStore};
 use crate::store::{SlabEdit, SlabRecord, Store, is_key_at};
+use std::num::NonZeroI32;
 use std::sync::Arc;
 
 /// Owner of the entries to write: partition and replica.
@@ -34,8 +36,8 @@ pub(crate) struct ChainTail {
     pub(crate) position: u32,
     pub(crate) partition_number: u32,
     pub(crate) tokens: i32,
-    /// Tokens of that block alone; 0 if unknown.
-    pub(crate) step: i32,
+    /// Tokens of that block alone, if known.
+    pub(crate) step: Option<NonZeroI32>,
 }
 
 /// What an insertion does at a block that the replica already holds with an older last-seen time.
@@ -60,9 +62,9 @@ pub(crate) struct Insertion<'a> {
 impl Insertion<'_> {
     /// Moves the tail to the last of `blocks`, which were written from `start` on.
     fn advance_tail(&mut self, start: SlabPosition, blocks: &[Block<'_>]) {
-        let Some(&(_, tokens)) = blocks.last() else { return };
+        let Some(&Block { tokens, .. }) = blocks.last() else { return };
         let previous_tokens = match blocks {
-            [.., (_, previous), _] => Some(*previous),
+            [.., previous, _] => Some(previous.tokens),
             _ => self.tail.map(|tail| tail.tokens),
         };
         self.tail = Some(ChainTail {
@@ -70,7 +72,7 @@ impl Insertion<'_> {
             position: start.position + blocks.len() as u32 - 1,
             partition_number: self.owner.partition_number,
             tokens,
-            step: previous_tokens.map_or(0, |previous| tokens.wrapping_sub(previous)),
+            step: previous_tokens.and_then(|previous| NonZeroI32::new(tokens.wrapping_sub(previous))),
         });
     }
 }
@@ -80,8 +82,8 @@ impl Store {
     /// of [`OnOlderEntry::Stop`].
     pub(crate) fn insert(&mut self, insertion: &mut Insertion<'_>, blocks: &[Block<'_>]) -> usize {
         let mut written = 0;
-        while let Some(rest @ [(hash, _), ..]) = blocks.get(written..) {
-            let count = match self.find(insertion.owner.domain, insertion.owner.partition, hash) {
+        while let Some(rest @ [first, ..]) = blocks.get(written..) {
+            let count = match self.find(insertion.owner.domain, insertion.owner.partition, first.hash) {
                 Some(start) => self.write_known(insertion, start, rest),
                 None => self.append_new(insertion, rest),
             };
@@ -102,11 +104,10 @@ impl Store {
         let owner = insertion.owner;
         let may_merge = start.position == 0 && blocks.len() > 1;
         if may_merge && self.merge_short_slabs(&owner, start.slab, blocks, insertion.tail) {
-            let (first_hash, _) = blocks[0];
-            start = self.find(owner.domain, owner.partition, first_hash)?;
+            start = self.find(owner.domain, owner.partition, blocks[0].hash)?;
         }
         // `find` has matched the first block, so the insertion always advances.
-        let count = self.slab(start.slab)?.count_matching(start.position, blocks, |(hash, _)| hash).max(1);
+        let count = self.slab(start.slab)?.count_matching(start.position, blocks, |block| block.hash).max(1);
         let blocks = blocks.get(..count as usize)?;
         let range = PositionRange::new(start.position, start.position + count);
         if insertion.on_older == OnOlderEntry::Stop
@@ -130,6 +131,7 @@ impl Store {
             new.extend(old.iter().filter_map(|span| span.part_from(range.end)));
             join(slab, new);
         });
+        // Without memory for the spans there is no edit, so the caller counts no entries for these blocks.
         insertion.edits.extend(edit);
     }
 
@@ -137,13 +139,11 @@ impl Store {
     /// slab. Returns how many; `None` if there is no memory.
     fn append_new(&mut self, insertion: &mut Insertion<'_>, blocks: &[Block<'_>]) -> Option<usize> {
         let owner = insertion.owner;
-        let (first_hash, _) = blocks.first()?;
-        let width = first_hash.len() as u32;
+        let width = blocks.first()?.hash.len() as u32;
         let target = insertion.tail.and_then(|tail| self.append_target(&tail, &owner, width));
         let first_position = target.map_or(0, |target| target.position);
         let free_positions = slab::max_positions(width) - first_position;
-        self.hash_new_blocks(&owner, blocks, free_positions as usize);
-        let count = self.table_hashes.len();
+        let count = self.hash_new_blocks(&owner, blocks, free_positions as usize);
         let blocks = blocks.get(..count)?;
         let used = first_position + count as u32;
         let shared = Arc::clone(&self.shared);
@@ -157,8 +157,8 @@ impl Store {
         };
 
         let slab = Slab::at(&shared.memory, self.record(slab_number)?.granule);
-        for (position, (hash, _)) in (first_position..).zip(blocks) {
-            slab.write_hash(position, hash);
+        for (position, block) in (first_position..).zip(blocks) {
+            slab.write_hash(position, block.hash);
         }
         // For a new slab, `new_slab` has already saved the pre-image.
         if target.is_some() {
@@ -188,32 +188,33 @@ impl Store {
     }
 
     /// Fills `self.table_hashes` for up to `limit` leading `blocks` that don't exist yet, have the same width and are
-    /// all different. The caller must have checked that the first block doesn't exist.
-    fn hash_new_blocks(&mut self, owner: &OwnerIds, blocks: &[Block<'_>], limit: usize) {
+    /// all different. Returns how many. The caller must have checked that the first block doesn't exist.
+    fn hash_new_blocks(&mut self, owner: &OwnerIds, blocks: &[Block<'_>], limit: usize) -> usize {
         let table_hashes = &mut self.table_hashes;
         table_hashes.clear();
         let SharedStore { memory, table, .. } = &*self.shared;
-        let width = blocks.first().map_or(0, |(hash, _)| hash.len());
-        for (hash, _) in blocks.iter().take(limit).take_while(|(hash, _)| hash.len() == width) {
-            let table_hash = table.hash(owner.domain, hash);
+        let width = blocks.first().map_or(0, |block| block.hash.len());
+        for block in blocks.iter().take(limit).take_while(|block| block.hash.len() == width) {
+            let table_hash = table.hash(owner.domain, block.hash);
             table.prefetch(memory, table_hash);
             table_hashes.push(table_hash);
         }
         if table_hashes.len() <= 1 {
-            return;
+            return table_hashes.len();
         }
 
         let mut seen = SeenHashes::new();
         seen.insert(0, table_hashes);
         for index in 1..table_hashes.len() {
-            let (block_hash, _) = blocks[index];
+            let block_hash = blocks[index].hash;
             let is_match = |at: KeyLocation| is_key_at(memory, at, owner.partition, block_hash);
             let is_repeated = !seen.insert(index, table_hashes);
             if is_repeated || table.find(memory, table_hashes[index], is_match).is_some() {
                 table_hashes.truncate(index);
-                return;
+                break;
             }
         }
+        table_hashes.len()
     }
 
     /// Moves a slab to a larger allocation if its capacity is below `positions`.
@@ -258,7 +259,7 @@ impl Store {
         let granules = self.allocator.rounded(slab::granules(positions, width));
         let capacity = slab::capacity(granules, width);
         let memory = &self.shared.memory;
-        let granule = self.allocator.allocate(memory, slab::granules(capacity, width)).ok_or(OutOfMemory)?;
+        let granule = self.allocator.allocate(memory, slab::granules(capacity, width))?;
         Slab::at(memory, granule).init(partition, Shape { number: slab_number, width, capacity, used: 0 });
         Ok(granule)
     }

@@ -4,12 +4,13 @@
 //! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
 //! [`crate::store`].
 
+use crate::block_hash::Block;
 use crate::store::insert::OwnerIds;
 use crate::store::memory::OutOfMemory;
 use crate::store::positions::PositionRange;
 use crate::store::slab::{self, Shape, Slab};
 use crate::store::span::{self, Span};
-use crate::store::span_list::{Block, join};
+use crate::store::span_list::join;
 use crate::store::{ChainTail, Store};
 use std::sync::Arc;
 
@@ -88,13 +89,13 @@ impl Store {
             parts.push(part);
             free_positions -= part.used;
             blocks = &blocks[part.used as usize..];
-            next = blocks.first().and_then(|(hash, _)| self.slab_starting_with(owner, hash));
+            next = blocks.first().and_then(|block| self.slab_starting_with(owner, block.hash));
         }
     }
 
     /// True if `blocks` begins with all hashes of `part`.
     fn is_prefix_of(&self, part: &SingleSpanSlab, blocks: &[Block<'_>]) -> bool {
-        Slab::at(&self.shared.memory, part.granule).count_matching(0, blocks, |(hash, _)| hash) == part.used
+        Slab::at(&self.shared.memory, part.granule).count_matching(0, blocks, |block| block.hash) == part.used
     }
 
     fn slab_ending_at(&self, owner: &OwnerIds, tail: ChainTail) -> Option<SingleSpanSlab> {

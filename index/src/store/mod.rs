@@ -71,20 +71,22 @@ pub(crate) mod token_changes;
 mod update;
 pub(crate) mod work_limit;
 
+pub(crate) use crate::block_hash::Block;
 pub(crate) use eviction_rank::{DomainSlot, EvictionRank, RankBy, RankedEntry};
 pub(crate) use hash_list::HashList;
 pub(crate) use insert::{ChainTail, Insertion, OnOlderEntry, OwnerIds};
 pub(crate) use positions::{PositionRange, SlabPosition};
-pub(crate) use preimages::{Preimages, SlabImage};
+pub(crate) use preimages::SlabImage;
 pub(crate) use slab::HashBytes;
 pub(crate) use slab_cursor::{SlabCursor, SlabVisit};
 pub(crate) use span::{REPLICA_SLOT_BITS, Span, reported_tier};
-pub(crate) use span_list::{Block, EntryAttributes};
+pub(crate) use span_list::EntryAttributes;
 pub(crate) use table::SharedStore;
 pub(crate) use update::SlabEdit;
 
 use allocator::{Allocation, Allocator};
 use pending_spans::PendingSpans;
+use preimages::Preimages;
 use slab::Slab;
 use slab_cursor::KeyMoves;
 use slab_directory::{SlabDirectory, SlabRecord};
@@ -121,7 +123,7 @@ pub(crate) struct Store {
     /// instead of two thirds.
     pub(crate) compacts_early: bool,
     /// Pre-images for the snapshot in progress.
-    pub(crate) preimages: Option<Preimages>,
+    preimages: Option<Preimages>,
     /// Token counts of the latest changes. The caller clears them when it counts a [`SlabEdit`].
     pub(crate) token_changes: TokenChanges,
     /// Reusable buffers for the spans of one replica before and after a change.
@@ -208,7 +210,7 @@ impl Store {
     }
 
     /// Returns the number of a slab's partition, or `None` if the slab doesn't exist.
-    pub(crate) fn partition_of(&self, slab_number: u32) -> Option<u32> {
+    pub(crate) fn partition_number(&self, slab_number: u32) -> Option<u32> {
         self.record(slab_number).map(|record| record.partition_number)
     }
 
@@ -239,7 +241,7 @@ impl Store {
 
     /// True if the slab has this hash at the position.
     #[inline]
-    pub(crate) fn is_at(&self, slab_number: u32, position: u32, hash: &[u8]) -> bool {
+    pub(crate) fn has_hash_at(&self, slab_number: u32, position: u32, hash: &[u8]) -> bool {
         self.slab(slab_number).is_some_and(|slab| slab.has_hash_at(position, hash))
     }
 
@@ -277,11 +279,11 @@ impl Store {
         for (index, hash) in hashes.iter().enumerate() {
             // Engines evict a chain block by block, so most hashes are adjacent to the previous hash.
             if let Some(SlabRange { slab, range }) = found.last_mut() {
-                if range.start > 0 && self.is_at(*slab, range.start - 1, hash) {
+                if range.start > 0 && self.has_hash_at(*slab, range.start - 1, hash) {
                     range.start -= 1;
                     continue;
                 }
-                if self.is_at(*slab, range.end, hash) {
+                if self.has_hash_at(*slab, range.end, hash) {
                     range.end += 1;
                     continue;
                 }

@@ -60,11 +60,11 @@ struct Preimage {
 }
 
 /// The pre-images and the progress of one snapshot.
-pub(crate) struct Preimages {
+pub(super) struct Preimages {
     /// Maximum of `changed_entries`.
-    pub(crate) limit: usize,
+    limit: usize,
     /// True if a limit was exceeded, so the snapshot must be aborted.
-    pub(crate) has_overflowed: bool,
+    has_overflowed: bool,
     /// Slab numbers that the snapshot has yet to read.
     unread: Range<u32>,
     /// The unread slabs that have changed, by number.
@@ -77,7 +77,7 @@ pub(crate) struct Preimages {
 
 impl Preimages {
     /// Begins a snapshot of the slabs with numbers below `slab_end`.
-    pub(crate) fn new(slab_end: u32, limit: usize) -> Self {
+    fn new(slab_end: u32, limit: usize) -> Self {
         Self {
             limit,
             has_overflowed: false,
@@ -118,6 +118,21 @@ impl Preimages {
 }
 
 impl Store {
+    /// Starts to save pre-images, for at most `limit` changed entries.
+    pub(crate) fn begin_snapshot(&mut self, limit: usize) {
+        self.preimages = Some(Preimages::new(self.slab_end(), limit));
+    }
+
+    /// Discards the pre-images, and saves no more.
+    pub(crate) fn end_snapshot(&mut self) {
+        self.preimages = None;
+    }
+
+    /// Ends the snapshot if too much has changed, and then returns its limit of changed entries.
+    pub(crate) fn end_overflowed_snapshot(&mut self) -> Option<usize> {
+        self.preimages.take_if(|preimages| preimages.has_overflowed).map(|preimages| preimages.limit)
+    }
+
     /// True if a snapshot is in progress and hasn't read all slab numbers.
     pub(crate) fn has_unread_slabs(&self) -> bool {
         self.preimages.as_ref().is_some_and(|preimages| !preimages.unread.is_empty())

@@ -263,6 +263,11 @@ impl<'m> Slab<'m> {
         }
     }
 
+    /// Copies one hash of `width` bytes to a position that isn't published yet.
+    pub(super) fn copy_hash_from(&self, from: &Slab<'_>, from_position: u32, to_position: u32, width: u32) {
+        copy_words(from.hash_words(from_position, 1, width), self.hash_words(to_position, 1, width));
+    }
+
     /// Copies all hashes of `from`, which has the same width, to the unpublished positions from `start` on.
     pub(super) fn copy_hashes_from(&self, from: &Slab<'_>, start: u32) {
         let Shape { used, width, .. } = from.shape();
@@ -340,8 +345,9 @@ fn matching_words<const N: usize, T>(words: &[AtomicU64], items: &[T], hash_of: 
 /// Returns 0 if and only if `words` equals `hash`. Doesn't branch on their content.
 #[inline(always)]
 fn hash_difference<const N: usize>(words: &[AtomicU64; N], hash: &[u8]) -> u64 {
-    let (parts, []) = hash.as_chunks::<8>() else { return 1 };
-    let Ok(parts) = <&[[u8; 8]; N]>::try_from(parts) else { return 1 };
+    const WRONG_LENGTH: u64 = 1;
+    let (parts, []) = hash.as_chunks::<8>() else { return WRONG_LENGTH };
+    let Ok(parts) = <&[[u8; 8]; N]>::try_from(parts) else { return WRONG_LENGTH };
     let mut differing_bits = 0;
     for (part, word) in parts.iter().zip(words) {
         differing_bits |= u64::from_le_bytes(*part) ^ word.load(Ordering::Relaxed);
@@ -362,11 +368,6 @@ pub(crate) fn padded_word(bytes: &[u8]) -> u64 {
         Ok(bytes) => u64::from_le_bytes(bytes),
         Err(_) => bytes.iter().rev().fold(0, |word, &byte| (word << 8) | u64::from(byte)),
     }
-}
-
-/// Copies a hash of `width` bytes to a position that isn't published yet.
-pub(super) fn copy_hash(from: &Slab<'_>, from_position: u32, to: &Slab<'_>, to_position: u32, width: u32) {
-    copy_words(from.hash_words(from_position, 1, width), to.hash_words(to_position, 1, width));
 }
 
 fn copy_words(from: &[AtomicU64], to: &[AtomicU64]) {

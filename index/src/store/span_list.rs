@@ -4,6 +4,7 @@
 //! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
 //! [`crate::store`].
 
+use crate::block_hash::Block;
 use crate::store::slab::Slab;
 use crate::store::span::Span;
 
@@ -15,9 +16,6 @@ pub(crate) struct EntryAttributes {
     /// Access count of new entries; existing ones keep theirs.
     pub(crate) accesses: u32,
 }
-
-/// Hash and cumulative token count of a block.
-pub(crate) type Block<'h> = (&'h [u8], i32);
 
 /// Splits `blocks`, which start at `position`, into spans, and calls `each` with them. Within a span, the token counts
 /// rise by a constant step, or are equal while the hashes fall. The last entry of a span is therefore always the first
@@ -32,7 +30,7 @@ pub(super) fn cut_into_spans(
     let EntryAttributes { seen_us, tier, accesses } = attributes;
     let mut start = position;
     let mut rest = blocks;
-    while let [(_, tokens), ..] = *rest {
+    while let [Block { tokens, .. }, ..] = *rest {
         let mut span = Span { slot, start, end: start + 1, seen_us, tier, accesses, base: tokens, step: 0 };
         let mut steps = rest.windows(2).map(|pair| step_between(pair[0], pair[1]));
         if let Some(step) = steps.next().flatten()
@@ -49,9 +47,9 @@ pub(super) fn cut_into_spans(
 
 /// Returns the rise of the token count from one block to the next, if both may share a span.
 #[inline]
-fn step_between((previous_hash, previous_tokens): Block<'_>, (hash, tokens): Block<'_>) -> Option<i32> {
-    let step = tokens.checked_sub(previous_tokens)?;
-    let keeps_eviction_order = step > 0 || (step == 0 && hash < previous_hash);
+fn step_between(previous: Block<'_>, next: Block<'_>) -> Option<i32> {
+    let step = next.tokens.checked_sub(previous.tokens)?;
+    let keeps_eviction_order = step > 0 || (step == 0 && next.hash < previous.hash);
     keeps_eviction_order.then_some(step)
 }
 

@@ -84,7 +84,7 @@ impl Store {
         let new = Slab::at(&shared.memory, granule);
         let old_positions = old_range.iter().filter(|&position| kept.contains(position));
         for (new_position, old_position) in (0..).zip(old_positions) {
-            slab::copy_hash(old, old_position, &new, new_position, width);
+            new.copy_hash_from(old, old_position, new_position, width);
         }
         self.finish_new_slab(&new, kept.len(), &spans)?;
         Ok(SlabPart { slab_number, granule, old_range, kept })
@@ -102,13 +102,13 @@ impl Store {
             self.recount_bytes(part.slab_number);
             let mut new = KeyLocation { granule: part.granule, position: 0 };
             for old_position in part.old_range.iter() {
-                let hash = shared.table.hash(domain, &slab.hash(old_position));
+                let table_hash = shared.table.hash(domain, &slab.hash(old_position));
                 let old = slab.location(old_position);
                 if part.kept.contains(old_position) {
-                    self.keys.repoint(&shared, hash, old, new);
+                    self.keys.repoint(&shared, table_hash, old, new);
                     new.position += 1;
                 } else {
-                    self.keys.remove(&shared, &mut self.allocator, hash, old);
+                    self.keys.remove(&shared, &mut self.allocator, table_hash, old);
                 }
             }
         }

@@ -364,7 +364,7 @@ impl TableWriter {
         let word = table.shards[shard_number].load(Ordering::Relaxed);
         let old = Shard::decode(word);
         let buckets = allocator.rounded(buckets);
-        let granule = allocator.allocate(memory, buckets).ok_or(OutOfMemory)?;
+        let granule = allocator.allocate(memory, buckets)?;
         let new = Shard { granule, buckets };
         for bucket in 0..buckets {
             for word in new.bucket(memory, bucket) {
@@ -443,7 +443,8 @@ fn store_slot(memory: &Memory, shard: Shard, word: u64) {
     debug_assert!(false, "a shard is full");
 }
 
-/// Part of the store that readers use.
+/// Part of the store that readers use. It is defined here because it contains the [`Table`], and [`TableWriter`] works
+/// on it.
 pub(crate) struct SharedStore {
     pub(crate) memory: Memory,
     pub(crate) table: Table,

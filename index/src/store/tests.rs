@@ -2,7 +2,7 @@
 //! widths are inserted, removed and accessed. After each step both must agree on keys, replicas, eviction order,
 //! counts and matched runs. Readers that run beside the writer are tested in `crate::tests::readers`.
 
-use crate::block_hash::BlockHash;
+use crate::block_hash::{Block, BlockHash};
 use crate::digest::{EntryDigester, EntryFields, NameHash, entry};
 use crate::lookup::scoring;
 use crate::store::chain_lookup::{ChainProbe, Match};
@@ -119,7 +119,7 @@ impl StoreTest {
         let mut blocks = Vec::new();
         for hash in &chain {
             tokens += if self.rng.one_in(30) { 3 } else { step };
-            blocks.push((hash.as_slice(), tokens));
+            blocks.push(Block { hash, tokens });
         }
         let (replica, partition) = Self::digest_of(owner.slot, owner.partition);
         let mut digest = EntryDigester::new(&replica, &partition);
@@ -134,7 +134,7 @@ impl StoreTest {
         }
         self.tails[owner.slot as usize] = last;
         let (mut added, mut prefixes_added) = (0, 0);
-        for (hash, tokens) in blocks {
+        for Block { hash, tokens } in blocks {
             let holders = self.map.entry((owner.partition, hash.to_vec())).or_default();
             prefixes_added += u32::from(holders.is_empty());
             let accesses = holders.get(&owner.slot).map(|entry| entry.accesses);
@@ -213,7 +213,7 @@ impl StoreTest {
         }
         assert_eq!(all, self.digest);
         for number in 0..self.store.slab_end() {
-            let Some(partition) = self.store.partition_of(number).map(|at| 40 + u64::from(at)) else { continue };
+            let Some(partition) = self.store.partition_number(number).map(|at| 40 + u64::from(at)) else { continue };
             let slab = self.store.image(number).unwrap();
             for slot in 0..SLOTS as u32 {
                 for rank_by in [RankBy::Age, RankBy::Accesses] {
@@ -285,7 +285,7 @@ fn merges_slabs_of_chains_reported_block_by_block() {
     let mut digest = EntryDigester::new(&[0; 16], &[1; 16]);
     let (mut sum, mut held) = (0u128, 0);
     let mut put = |store: &mut Store, seen_us: u64, blocks: &[([u8; 8], i32)]| {
-        let blocks: Vec<(&[u8], i32)> = blocks.iter().map(|(hash, tokens)| (hash.as_slice(), *tokens)).collect();
+        let blocks: Vec<_> = blocks.iter().map(|(hash, tokens)| Block { hash, tokens: *tokens }).collect();
         let mut edits = Vec::new();
         let attributes = EntryAttributes { seen_us, tier: 1, accesses: 0 };
         store.insert(&mut insertion(owner, attributes, &mut digest, &mut edits), &blocks);
@@ -300,7 +300,7 @@ fn merges_slabs_of_chains_reported_block_by_block() {
         }
     }
     let slabs =
-        |store: &Store| (0..store.slab_end()).filter(|number| store.partition_of(*number).is_some()).count() as u64;
+        |store: &Store| (0..store.slab_end()).filter(|number| store.partition_number(*number).is_some()).count() as u64;
     assert_eq!((slabs(&store), store.keys()), (CHAINS * BLOCKS, CHAINS * BLOCKS));
     store.reclaim();
     let without_table = |store: &Store| store.allocator.used_granules() - shared.table.granules();
@@ -317,7 +317,7 @@ fn merges_slabs_of_chains_reported_block_by_block() {
     let mut fresh = Store::new(Arc::new(SharedStore::new(4)));
     let whole = (0..CHAINS).fold(0u128, |sum, chain| {
         let hashes: Vec<[u8; 8]> = (0..BLOCKS).map(|at| hash(chain, at)).collect();
-        let blocks: Vec<(&[u8], i32)> = (0..).zip(&hashes).map(|(at, hash)| (hash.as_slice(), tokens(at))).collect();
+        let blocks: Vec<_> = (0..).zip(&hashes).map(|(at, hash)| Block { hash, tokens: tokens(at) }).collect();
         let mut edits = Vec::new();
         let attributes = EntryAttributes { seen_us: 200, tier: 1, accesses: 0 };
         let mut digest = EntryDigester::new(&[0; 16], &[1; 16]);
@@ -336,7 +336,8 @@ fn frees_replaced_spans_before_the_log_entry_ends() {
         let attributes = EntryAttributes { seen_us: 100, tier, accesses: 0 };
         let mut digest = EntryDigester::new(&[0; 16], &[1; 16]);
         let mut edits = Vec::new();
-        store.insert(&mut insertion(owner, attributes, &mut digest, &mut edits), &[(b"block", 0)]);
+        store
+            .insert(&mut insertion(owner, attributes, &mut digest, &mut edits), &[Block { hash: b"block", tokens: 0 }]);
         assert!(edits.iter().all(|edit| edit.changed));
     };
     (0..2).for_each(|slot| write(&mut store, slot, 1));
@@ -360,7 +361,10 @@ fn publishes_slabs_with_many_spans_once() {
     let mut digest = EntryDigester::new(&[0; 16], &[1; 16]);
     let mut write = |store: &mut Store, slot| {
         let attributes = EntryAttributes { seen_us: NOW_US, tier: 1, accesses: 0 };
-        store.insert(&mut insertion(owner(slot), attributes, &mut digest, &mut Vec::new()), &[(&hash, 16)]);
+        store.insert(
+            &mut insertion(owner(slot), attributes, &mut digest, &mut Vec::new()),
+            &[Block { hash: &hash, tokens: 16 }],
+        );
     };
     let found = |shared: &SharedStore| {
         let (mut matches, probe) = (Vec::new(), ChainProbe { domain: 5, partition: 40, oldest_us: 0 });
@@ -412,7 +416,7 @@ fn store_behaves_like_a_map() {
         }
         test.store.reclaim();
         assert_eq!(test.store.keys(), 0);
-        assert!((0..test.store.slab_end()).all(|number| test.store.partition_of(number).is_none()));
+        assert!((0..test.store.slab_end()).all(|number| test.store.partition_number(number).is_none()));
         assert_eq!(test.store.allocator.used_granules(), 0, "memory leaked");
     }
 }

@@ -1,4 +1,6 @@
 //! Records the token counts of the entries that the writer adds and removes. `apply` infers block sizes from them.
+//!
+//! See [`crate::store`] for *slabs* and *spans*.
 
 use crate::fingerprint;
 use crate::period;
@@ -21,9 +23,10 @@ pub(crate) struct TokenChanges {
 }
 
 impl TokenChanges {
-    /// Records that the spans `new` have replaced `old` in a range of a slab's positions.
-    pub(super) fn record(&mut self, hash_bytes: u32, range: PositionRange, old: &[Span], new: &[Span]) {
-        if hash_bytes as usize == fingerprint::HASH_BYTES {
+    /// Records that the spans `new` have replaced `old` in a range of a slab's positions. `width` is the length
+    /// of the slab's hashes in bytes.
+    pub(super) fn record(&mut self, width: u32, range: PositionRange, old: &[Span], new: &[Span]) {
+        if width as usize == fingerprint::HASH_BYTES {
             push_token_counts(&mut self.removed, old, range);
             push_token_counts(&mut self.added, new, range);
         }

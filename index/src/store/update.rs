@@ -281,7 +281,7 @@ impl Store {
         if count > MAX_SPANS {
             return Err(OutOfMemory);
         }
-        let granule = self.allocator.allocate(&self.shared.memory, array_granules(count)).ok_or(OutOfMemory)?;
+        let granule = self.allocator.allocate(&self.shared.memory, array_granules(count))?;
         write(self.shared.memory.words(granule, 0, count * SPAN_WORDS).as_chunks().0);
         let old = slab.span_array();
         slab.publish_span_array(SpanArray { granule, len: count });
@@ -305,12 +305,12 @@ impl Store {
         let SharedStore { memory, table, .. } = &*shared;
         self.table_hashes.clear();
         for block_hash in HashList::of_slab(slab, &[PositionRange::new(0, shape.used)]).iter() {
-            let hash = table.hash(domain, block_hash);
-            table.prefetch(memory, hash);
-            self.table_hashes.push(hash);
+            let table_hash = table.hash(domain, block_hash);
+            table.prefetch(memory, table_hash);
+            self.table_hashes.push(table_hash);
         }
-        for (position, &hash) in (0..).zip(&self.table_hashes) {
-            self.keys.remove(&shared, &mut self.allocator, hash, slab.location(position));
+        for (position, &table_hash) in (0..).zip(&self.table_hashes) {
+            self.keys.remove(&shared, &mut self.allocator, table_hash, slab.location(position));
         }
         self.retire_old_buckets();
         self.retire_slab(slab);
@@ -339,7 +339,8 @@ impl Store {
         })
     }
 
-    /// Adds `count` accesses to a replica's entries in `range`, except for entries with 0 tokens.
+    /// Adds `count` accesses to a replica's entries in `range`, except for entries with 0 tokens. Access counts are
+    /// part of the digest, so all nodes must make this exception.
     pub(crate) fn add_accesses(
         &mut self,
         slab_number: u32,

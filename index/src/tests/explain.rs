@@ -29,7 +29,7 @@ pub(super) fn check(
     let blocks = explanation.input.map_or(0, |input| input.blocks);
     for found in &explanation.replicas {
         let names = (request.tenant.into(), request.model.into(), request.scheme.into(), request.adapter.into());
-        let key = (names.0, names.1, names.2, names.3, found.next_hash.clone());
+        let key = (names.0, names.1, names.2, names.3, found.next_hash.clone().unwrap_or_default());
         let next = model.live.get(&(key, found.replica.to_string()));
         let expected = match (next, found.end) {
             (None, _) if found.matched_blocks as usize == blocks => RunEnd::Complete,

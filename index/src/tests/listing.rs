@@ -48,7 +48,7 @@ fn lists_only_what_the_filter_matches() {
         ("", "m", "r", "r:a r:c"),
         ("nobody", "", "", ""),
     ] {
-        let filter = EntryFilter { tenant: tenant.into(), model: model.into(), replica: replica.into() };
+        let filter = EntryFilter::from_request(tenant.into(), model.into(), replica.into());
         assert_eq!(finish(&index, index.list(Listing::new(filter), 1)), expected);
     }
 }
@@ -59,7 +59,7 @@ fn a_page_ends_early_if_the_filter_matches_nothing() {
     for number in 0..100 {
         report(&mut index, &format!("r ~h{number},i{number}@adapter{number}"));
     }
-    let filter = EntryFilter { tenant: "nobody".into(), ..EntryFilter::default() };
+    let filter = EntryFilter { tenant: Some("nobody".into()), ..EntryFilter::default() };
     assert!(index.list(Listing::new(filter), 1).rest.is_some());
 }
 

@@ -160,7 +160,7 @@ impl RandomRun {
         let (tables, replicas) = (&self.index.tables, &self.index.replicas);
         let store = &self.index.store;
         assert_eq!((tables.names.len(), store.keys(), replicas.iter().count()), (0, 0, 0), "seed {}", self.seed);
-        assert!((0..store.slab_end()).all(|slab| store.partition_of(slab).is_none()));
+        assert!((0..store.slab_end()).all(|slab| store.partition_number(slab).is_none()));
         assert_eq!(self.index.partitions.iter().count(), 0, "seed {}", self.seed);
         assert_eq!(tables.block_sizes.len(), 0, "seed {}", self.seed);
     }
@@ -220,7 +220,8 @@ impl RandomRun {
         for (_, model, _) in self.model.stats.keys() {
             models.entry(model).or_default();
         }
-        let ours: Vec<(String, u64)> = view.models().iter().map(|(model, n)| (model.to_string(), *n)).collect();
+        let ours: Vec<(String, u64)> =
+            view.prefixes_by_model().iter().map(|(model, n)| (model.to_string(), *n)).collect();
         let theirs: Vec<(String, u64)> = models.iter().map(|(model, n)| (model.to_string(), *n)).collect();
         assert_eq!(ours, theirs, "{at}");
         for model in MODELS {
@@ -248,8 +249,11 @@ impl RandomRun {
             let latest = stats.entry((tenant, replica)).or_insert((row.liveness, std::cmp::Reverse(model)));
             *latest = (*latest).max((row.liveness, std::cmp::Reverse(model)));
         }
-        let ours: Vec<_> =
-            rows.replicas.iter().map(|row| (&*row.tenant, &*row.replica, row.entries, row.last_event_us)).collect();
+        let ours: Vec<_> = rows
+            .replicas
+            .iter()
+            .map(|row| (&*row.tenant, &*row.replica, row.entries, row.last_event_us.unwrap_or(0)))
+            .collect();
         let theirs: Vec<_> = expected.iter().map(|((t, r), (n, newest))| (*t, *r, *n, *newest)).collect();
         assert_eq!(ours, theirs, "{at}");
         let mut counted: BTreeMap<(String, String), u64> = BTreeMap::new();
@@ -264,7 +268,7 @@ impl RandomRun {
             assert_eq!(ours, theirs, "{at}");
         }
         let tenants: std::collections::BTreeSet<&str> = expected.keys().map(|(tenant, _)| *tenant).collect();
-        assert!(rows.tenants.iter().map(|(tenant, _)| &**tenant).eq(tenants), "{at}");
+        assert!(rows.prefixes_by_tenant.keys().map(|tenant| &**tenant).eq(tenants), "{at}");
     }
 
     fn lookup(&mut self) {

@@ -94,7 +94,7 @@ fn read(view: &View, rng: &mut TestRng, scratch: &mut LookupScratch) -> u64 {
     if rng.one_in(200) {
         let rows = view.summary();
         assert!(rows.replicas.iter().all(|row| row.replica.starts_with(&*row.tenant)));
-        assert!(view.models().len() <= 1);
+        assert!(view.prefixes_by_model().len() <= 1);
     }
     answer.scores.len() as u64
 }

@@ -128,7 +128,7 @@ async fn new_connections_replace_idle_and_stalled_ones_at_the_limit() {
         let mut probe = port.connect().await;
         request(&mut probe, "/healthz").await;
         read_until(&mut probe, "ok\n").await.unwrap();
-        port.wait_until("one connection is evicted", |limiter| limiter.closed_count() == evicted).await;
+        port.wait_until("one connection is evicted", |limiter| limiter.closed_at_limit() == evicted).await;
         probes.push(probe);
     }
     for closed in [&mut silent, &mut incomplete, &mut stalled] {
@@ -160,7 +160,7 @@ async fn evicts_idle_connections_before_one_with_a_running_request() {
         read_until(&mut other, "ok\n").await.unwrap();
         others.push(other);
     }
-    assert_eq!(port.limiter.closed_count(), 5);
+    assert_eq!(port.limiter.closed_at_limit(), 5);
     port.late_permits.add_permits(1);
     read_until(&mut waiting, "late\n").await.unwrap();
 }

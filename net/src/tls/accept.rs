@@ -38,10 +38,10 @@ enum OpenError {
     Register(io::Error),
     #[error("the client sent nothing within {HANDSHAKE_TIMEOUT:?}")]
     SilentClient,
-    #[error("{client}: {source}")]
-    Handshake { client: SocketAddr, source: io::Error },
-    #[error("{client}: no handshake within {HANDSHAKE_TIMEOUT:?}")]
-    HandshakeTimeout { client: SocketAddr },
+    #[error("{remote_addr}: {source}")]
+    Handshake { remote_addr: SocketAddr, source: io::Error },
+    #[error("{remote_addr}: no handshake within {HANDSHAKE_TIMEOUT:?}")]
+    HandshakeTimeout { remote_addr: SocketAddr },
 }
 
 impl OpenError {
@@ -83,7 +83,7 @@ impl ServingRuntime {
         let guard = ConnectionGuard::new(permit, &self.open_count);
         let to_server = self.to_server.clone();
         let write_mode = self.write_mode;
-        let handed_over = period.handed_over.clone();
+        let handed_over = period.handover_token();
         self.handle.spawn(async move {
             let socket = tokio::select! {
                 socket = open_socket(tcp, tls.as_ref(), guard.permit.slot()) => socket,
@@ -173,7 +173,7 @@ async fn accept_loop(
             }
             accepted = accept_next(&listener, &period) => accepted,
         };
-        let (tcp, client) = match accepted {
+        let (tcp, remote_addr) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
                 log.warn("could not accept a connection", error);
@@ -181,7 +181,7 @@ async fn accept_loop(
                 continue;
             }
         };
-        let Some(permit) = limiter.admit(client).await else { continue };
+        let Some(permit) = limiter.admit(remote_addr).await else { continue };
         let least_busy = runtimes.iter().min_by_key(|runtime| runtime.open_count.load(Ordering::Relaxed));
         let runtime = least_busy.expect("`listen` requires a runtime");
         runtime.spawn_open(tcp, permit, tls.clone(), &period, to_log.clone());
@@ -191,8 +191,8 @@ async fn accept_loop(
 /// Accepts one connection once `period` has begun. Deregisters its socket, so that another runtime can serve it.
 async fn accept_next(listener: &TcpListener, period: &AcceptPeriod) -> io::Result<(std::net::TcpStream, SocketAddr)> {
     period.wait_until_begun().await;
-    let (tcp, client) = listener.accept().await?;
-    Ok((tcp.into_std()?, client))
+    let (tcp, remote_addr) = listener.accept().await?;
+    Ok((tcp.into_std()?, remote_addr))
 }
 
 /// Registers a connection with the current runtime, and does the TLS handshake. Without TLS, it waits for the client's
@@ -217,7 +217,7 @@ async fn open_socket(
 
 /// Does the handshake within its time limit, and records the outcome.
 async fn tls_handshake(tcp: TcpStream, tls: &PortTls, slot: &ConnectionSlot) -> Result<Box<dyn Socket>, OpenError> {
-    let client = slot.remote_addr();
+    let remote_addr = slot.remote_addr();
     let mut speaks_tls = false;
     let handshake = async {
         speaks_tls = begins_with_tls(&tcp).await?;
@@ -225,8 +225,8 @@ async fn tls_handshake(tcp: TcpStream, tls: &PortTls, slot: &ConnectionSlot) -> 
         accept_tls(tcp, config, slot).await
     };
     let result = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
-        Ok(result) => result.map_err(|source| OpenError::Handshake { client, source }),
-        Err(_) => Err(OpenError::HandshakeTimeout { client }),
+        Ok(result) => result.map_err(|source| OpenError::Handshake { remote_addr, source }),
+        Err(_) => Err(OpenError::HandshakeTimeout { remote_addr }),
     };
     tls.handshakes.record(match &result {
         Ok(_) => Outcome::Succeeded,

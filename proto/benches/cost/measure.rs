@@ -14,6 +14,7 @@ use prefixd_proto::lookups::{self, LookupReply};
 use prost::Message;
 use rustix::time::{ClockId, clock_gettime};
 use std::hint::black_box;
+use std::num::NonZeroU32;
 
 /// Kinds of cost that are measured separately.
 pub const KINDS: [&str; 8] = [
@@ -273,7 +274,7 @@ impl Measurement {
                 };
                 let request = lookups::request(&message, prefixd_index::limits::MAX_LOOKUP_TOKENS);
                 view.with_answer(&request, now_us, &config, &mut scratch, &|| false, |answer| {
-                    let (adapter, max_replicas) = (&*message.adapter_id, message.max_replicas);
+                    let (adapter, max_replicas) = (&*message.adapter_id, NonZeroU32::new(message.max_replicas));
                     LookupReply { answer: Ok(answer), adapter, latency_us: 1, max_replicas }.message().encode_to_vec()
                 })
             };

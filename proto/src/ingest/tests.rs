@@ -340,7 +340,7 @@ fn limits_token_counts_that_are_spread_over_fields() {
     prost::encoding::int32::encode(TOKEN_COUNTS_FIELD, &1, &mut unpacked);
     let packed = chain_entry(&[], &[1]).encode_to_vec();
     for field in [unpacked, packed] {
-        assert!(decode_entry(field.repeat(MAX_CHAIN_BLOCKS).into()).unwrap().is_some());
-        assert!(decode_entry(field.repeat(MAX_CHAIN_BLOCKS + 1).into()).unwrap().is_none());
+        assert!(decode_entry_within_limit(field.repeat(MAX_CHAIN_BLOCKS).into()).unwrap().is_some());
+        assert!(decode_entry_within_limit(field.repeat(MAX_CHAIN_BLOCKS + 1).into()).unwrap().is_none());
     }
 }

@@ -43,16 +43,23 @@ pub(crate) enum StartRaftError {
 #[error("a stopped Raft instance does not release the index")]
 pub(crate) struct StopTimedOut;
 
-/// Starts and stops Raft instances, and holds the running instance with this node's identity in it.
+/// A running Raft instance, and this node's identity in it.
+#[derive(Clone)]
+pub(crate) struct RunningRaft {
+    pub(crate) me: Arc<PeerIdentity>,
+    pub(crate) raft: Raft,
+}
+
+/// Starts and stops Raft instances, and holds the running instance.
 #[derive(Default)]
 pub(crate) struct RaftInstance {
-    current: ArcSwapOption<(Arc<PeerIdentity>, Raft)>,
+    current: ArcSwapOption<RunningRaft>,
     /// Cancels the tasks of the latest instance, even if its start has failed.
     guard: Mutex<RaftInstanceGuard>,
 }
 
 impl RaftInstance {
-    pub(crate) fn current(&self) -> Option<(Arc<PeerIdentity>, Raft)> {
+    pub(crate) fn current(&self) -> Option<RunningRaft> {
         self.current.load().as_ref().map(|current| current.as_ref().clone())
     }
 
@@ -69,14 +76,14 @@ impl RaftInstance {
         *self.guard.lock() = machine.state.instance_guard();
         let config = Arc::new(config(timing).validate()?);
         let raft = Raft::new(me.node_id, config, network, log, machine).await.map_err(Box::new)?;
-        self.current.store(Some(Arc::new((me, raft.clone()))));
+        self.current.store(Some(Arc::new(RunningRaft { me, raft: raft.clone() })));
         Ok(raft)
     }
 
     /// Stops the instance. Afterwards none of its tasks touches the index or the log.
     pub(crate) async fn stop(&self) -> Result<(), StopTimedOut> {
         if let Some(current) = self.current.swap(None) {
-            let (_, raft) = &*current;
+            let raft = &current.raft;
             let shutdown = tokio::time::timeout(STOP_TIMEOUT, raft.shutdown()).await.map_err(|_| StopTimedOut)?;
             if let Err(error) = shutdown {
                 // The failure of the log, which has stopped Raft, was already reported.

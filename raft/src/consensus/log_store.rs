@@ -62,7 +62,7 @@ impl RaftLog {
             Some(records) => records,
             None => self.run_blocking(move |store| store.read(start..end, max_bytes)).await?,
         };
-        records.into_iter().map(entry_codec::from_record).collect()
+        records.into_iter().map(entry_codec::decode_record).collect()
     }
 }
 

@@ -113,7 +113,7 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
             manifest: file.wire_manifest().map_err(|e| Unreachable::new(&e))?.into(),
         };
         let mut client = self.client(Purpose::Bulk)?;
-        let chunks = file.chunks(head, Some(self.network.snapshots.clone()));
+        let chunks = file.chunks(head, self.network.snapshots.clone());
         let transfer = self.call(timeout, "snapshot", client.install_snapshot(chunks));
         let answer = tokio::select! {
             answer = transfer => answer?,

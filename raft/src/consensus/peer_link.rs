@@ -1,4 +1,6 @@
 //! Raft calls to other nodes. Each request names the cluster and the node that it is meant for, and has a timeout.
+//!
+//! Errors become text here, because openraft's [`AnyError`] stores only messages.
 
 use crate::consensus::no_space::{PeersWithoutSpace, is_no_space};
 use crate::entry_codec;
@@ -24,9 +26,9 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-/// The kinds of failed calls, in ascending order of severity.
+/// How serious the failure of a call is, in ascending order.
 #[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum FailureKind {
+pub(crate) enum Severity {
     /// A timeout or a broken connection, for example.
     Transient,
     /// The peer refuses calls from this node, which an operator must resolve.
@@ -41,7 +43,7 @@ pub(crate) struct Network {
     /// Time limit of a call, in addition to the time for the transfer of its entries.
     pub(crate) call_timeout: Duration,
     /// Peers whose last call failed, with the most serious failure that was logged since their last answer.
-    pub(crate) unreachable: Arc<Mutex<BTreeMap<u64, FailureKind>>>,
+    pub(crate) unreachable: Arc<Mutex<BTreeMap<u64, Severity>>>,
     /// Peers that reject log entries because their disk is full.
     pub(crate) peers_without_space: Arc<PeersWithoutSpace>,
     /// Remembers the votes that peers grant.
@@ -108,23 +110,23 @@ impl PeerLink {
             self.record_no_space(status);
             return self.call_error(call_name, status.message());
         }
-        let failure = match status.code() {
-            Code::FailedPrecondition => FailureKind::Refused,
-            _ => FailureKind::Transient,
+        let severity = match status.code() {
+            Code::FailedPrecondition => Severity::Refused,
+            _ => Severity::Transient,
         };
         let why = describe_error(status);
-        if failure == FailureKind::Refused {
+        if severity == Severity::Refused {
             // The connection may lead to another node by now, so the next call connects again.
             self.network.dialer.forget(&self.addr());
         }
-        self.record_failure(call_name, failure, &why);
+        self.record_failure(call_name, severity, &why);
         self.call_error(call_name, why)
     }
 
     /// Records that a call timed out, and returns the error for openraft.
     pub(crate) fn record_timeout(&self, call_name: &'static str, timeout: Duration) -> Unreachable<TypeConfig> {
         let why = format!("no answer within {timeout:?}");
-        self.record_failure(call_name, FailureKind::Transient, &why);
+        self.record_failure(call_name, Severity::Transient, &why);
         self.call_error(call_name, why)
     }
 
@@ -134,10 +136,10 @@ impl PeerLink {
     }
 
     /// Marks the peer as unreachable. Logs the failure if it is the first or the worst since the peer's last answer.
-    fn record_failure(&self, call_name: &'static str, failure: FailureKind, why: &str) {
+    fn record_failure(&self, call_name: &'static str, severity: Severity, why: &str) {
         let mut unreachable = self.network.unreachable.lock();
-        if unreachable.get(&self.target).is_none_or(|logged| failure > *logged) {
-            unreachable.insert(self.target, failure);
+        if unreachable.get(&self.target).is_none_or(|logged| severity > *logged) {
+            unreachable.insert(self.target, severity);
             drop(unreachable);
             tracing::warn!(peer = self.node.name, call = call_name, why, "peer unreachable (repeats suppressed)");
         }

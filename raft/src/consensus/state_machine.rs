@@ -1,10 +1,12 @@
 //! Implements openraft's state machine on the apply thread and the snapshot store.
 //!
-//! A snapshot is read in *slices*, between which log entries are applied. To keep the snapshot consistent, the index
-//! retains a *pre-image*, the old value, of each index entry that changes meanwhile.
+//! A snapshot contains the index as of its *point*, the log position at which it began. It is read in *slices*, between
+//! which log entries are applied. The index retains a *pre-image*, the old value, of each index entry that changes
+//! meanwhile.
 
+use crate::runtime::blocking;
 use crate::state::apply_thread::{AppliedState, ApplyHandle, SliceError, SnapshotPoint};
-use crate::state::snapshot_codec::{self, SnapshotFile, blocking};
+use crate::state::snapshot_codec::{self, SnapshotFile};
 use crate::types::{Entry, LogId, Reply, StoredMembership, TypeConfig, log_id};
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
@@ -120,7 +122,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-fn instance_stopped() -> io::Error {
+fn stopped_error() -> io::Error {
     io::Error::other("this Raft instance has stopped")
 }
 
@@ -133,7 +135,7 @@ enum Attempt {
 impl StateMachine {
     /// Fails if the Raft instance has stopped.
     fn check_running(&self) -> io::Result<()> {
-        if self.state.instance.is_cancelled() { Err(instance_stopped()) } else { Ok(()) }
+        if self.state.instance.is_cancelled() { Err(stopped_error()) } else { Ok(()) }
     }
 
     /// Writes the index as it was at `point`, slice by slice. Blocking.
@@ -150,18 +152,18 @@ impl StateMachine {
                 writer.put(&snapshot_codec::encode_record(record)?).map_err(io::Error::other)?;
             }
             if slice.done {
-                tracing::info!(longest_stop_us = slice.longest_stop_us, "read the whole index for a snapshot");
+                tracing::info!(longest_stop_us = slice.longest_blocked_us, "read the whole index for a snapshot");
                 break;
             }
         }
-        let manifest = snapshot_codec::manifest(self.cluster_id, point, writer.records())?;
+        let manifest = snapshot_codec::manifest(self.cluster_id, point, writer.record_count())?;
         snapshot_codec::publish(writer, manifest).map(Attempt::Written)
     }
 
     /// Sleeps, and fails as soon as the Raft instance stops.
-    async fn pause(&self, pause: Duration) -> io::Result<()> {
+    async fn pause(&self, duration: Duration) -> io::Result<()> {
         let instance = &self.state.instance;
-        instance.run_until_cancelled(tokio::time::sleep(pause)).await.ok_or_else(instance_stopped)
+        instance.run_until_cancelled(tokio::time::sleep(duration)).await.ok_or_else(stopped_error)
     }
 }
 

@@ -6,7 +6,7 @@ mod progress;
 pub(crate) mod staleness;
 
 use crate::config::{NodeConfig, Peer};
-use crate::consensus::instance::{Raft, RaftInstance};
+use crate::consensus::instance::{Raft, RaftInstance, RunningRaft};
 use crate::consensus::no_space::PeersWithoutSpace;
 use crate::context::fatal_error::{DiskRejected, FatalError};
 use crate::context::progress::FreshestPeer;
@@ -106,6 +106,7 @@ impl Context {
             dialer,
             running_peers: RunningPeers::default(),
             disk_history: Arc::default(),
+            // In messages, 0 can't be told from an unset field.
             start_id: rand::random_range(1..=u64::MAX),
             state,
             raft: RaftInstance::default(),
@@ -130,8 +131,18 @@ impl Context {
     }
 
     /// The running Raft instance and this node's identity in it.
-    pub(crate) fn raft(&self) -> Option<(Arc<PeerIdentity>, Raft)> {
+    pub(crate) fn running_raft(&self) -> Option<RunningRaft> {
         self.raft.current()
+    }
+
+    /// openraft's handle; `None` while Raft is not running.
+    pub(crate) fn raft(&self) -> Option<Raft> {
+        self.running_raft().map(|running| running.raft)
+    }
+
+    /// This node's identity; `None` while Raft is not running, even if the node belongs to a cluster.
+    pub(crate) fn raft_identity(&self) -> Option<Arc<PeerIdentity>> {
+        self.running_raft().map(|running| running.me)
     }
 
     /// Why there is no Raft instance.
@@ -147,7 +158,7 @@ impl Context {
 
     /// A copy of openraft's metrics, while Raft is running.
     pub(crate) fn metrics(&self) -> Option<RaftMetrics<TypeConfig>> {
-        self.raft().map(|(_, raft)| raft.metrics().borrow_watched().clone())
+        self.raft().map(|raft| raft.metrics().borrow_watched().clone())
     }
 
     /// True if the node is configured as standalone, and no other node has joined it.
@@ -156,12 +167,12 @@ impl Context {
     }
 
     pub(crate) fn is_leader(&self) -> bool {
-        self.raft().is_some_and(|(_, raft)| raft.metrics().borrow_watched().state == ServerState::Leader)
+        self.raft().is_some_and(|raft| raft.metrics().borrow_watched().state == ServerState::Leader)
     }
 
-    /// The current term, or 0 while Raft is not running.
-    pub(crate) fn term(&self) -> u64 {
-        self.raft().map_or(0, |(_, raft)| raft.metrics().borrow_watched().current_term)
+    /// The current term; `None` while Raft is not running.
+    pub(crate) fn term(&self) -> Option<u64> {
+        self.raft().map(|raft| raft.metrics().borrow_watched().current_term)
     }
 
     pub(crate) fn is_ready(&self) -> bool {
@@ -214,7 +225,7 @@ impl Context {
     /// Before any such contact, it is the node's uptime.
     pub(crate) fn leader_silence(&self) -> Duration {
         let since_start = Duration::from_micros(self.state.published.mono_us());
-        let Some((_, raft)) = self.raft() else { return since_start };
+        let Some(raft) = self.raft() else { return since_start };
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         if metrics.state == ServerState::Leader {
@@ -229,7 +240,7 @@ impl Context {
 
     /// The leader, if this node had contact with it recently. On the leader itself: if a quorum answered recently.
     pub(crate) fn reachable_leader(&self) -> Option<u64> {
-        let (_, raft) = self.raft()?;
+        let raft = self.raft()?;
         let leader = raft.metrics().borrow_watched().current_leader;
         // openraft goes on naming a leader that is gone, and a leader without a quorum names itself.
         let max_silence = self.config.timing.election_max * MAX_SILENT_ELECTION_TIMEOUTS;
@@ -260,12 +271,11 @@ impl Context {
         latest.is_some_and(|latest| latest.status.low_disk_space)
     }
 
-    /// Ids and addresses of all voters except this node; `None` while Raft is not running.
-    ///
-    /// A voter without a known address is listed with an empty address, because it still counts toward the quorum.
-    pub(crate) fn other_voters(&self) -> Option<Vec<(u64, String)>> {
+    /// Addresses of all voters except this node, by id; `None` while Raft is not running.
+    pub(crate) fn other_voters(&self) -> Option<BTreeMap<u64, String>> {
         let metrics = self.metrics()?;
         let others = metrics.membership_config.membership().voter_ids().filter(|id| *id != metrics.id);
+        // openraft keeps a node for each voter, so `addr_of` always finds an address.
         Some(others.map(|id| (id, self.addr_of(&metrics, id).unwrap_or_default())).collect())
     }
 

@@ -35,9 +35,9 @@ impl Context {
         self.freshest_peer.lock().map(|peer| peer.current_at.elapsed())
     }
 
-    /// Duration of the recent log writes of the [`FreshestPeer`]; zero if there is none.
-    pub(crate) fn peer_write_time(&self) -> Duration {
-        self.freshest_peer.lock().map_or(Duration::ZERO, |peer| peer.write_time)
+    /// Duration of the recent log writes of the [`FreshestPeer`]; `None` if there is none.
+    pub(crate) fn peer_write_time(&self) -> Option<Duration> {
+        self.freshest_peer.lock().map(|peer| peer.write_time)
     }
 
     /// Longest expected time between two answers of a reachable member. A leader doesn't probe its followers, so it
@@ -72,8 +72,8 @@ impl Context {
         let samples: Vec<_> = addrs.values().filter_map(|addr| self.peer_statuses.recent(addr)).collect();
         for (name, addr) in &addrs {
             if samples.iter().any(|sample| sample.status.answering_peers.contains(name)) {
-                let answers_this_node = self.peer_statuses.recent(addr).is_some();
-                self.running_peers.record(name, answers_this_node, Instant::now());
+                let contact = self.peer_statuses.contact(addr);
+                self.running_peers.record(name, contact, Instant::now());
             }
         }
     }
@@ -150,7 +150,7 @@ impl Context {
 
     /// The commit index of this node, with the latest moment at which a quorum confirmed that it leads.
     fn commit_point_as_leader(&self) -> Option<CommitPoint> {
-        let (_, raft) = self.raft()?;
+        let raft = self.raft()?;
         let now = Instant::now();
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();

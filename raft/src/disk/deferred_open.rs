@@ -33,7 +33,8 @@ pub(crate) fn log_or_placeholder(log: Result<RedbLog, impl Error>, disk_space: &
 /// Waits until the log can be opened for the first time, and opens it.
 pub(crate) async fn open(storage: &Storage, backoff: &mut Backoff) -> Result<(), ReopenError> {
     let context = &storage.context;
-    let LogFailures { count: failure_count, last_message: why } = context.disk_space.log_failures();
+    let LogFailures { count: failure_count, last_message } = context.disk_space.log_failures();
+    let why = last_message.unwrap_or_default();
     let dir = context.config.data_dir.display();
     tracing::error!(
         why,
@@ -60,7 +61,7 @@ pub(crate) async fn open(storage: &Storage, backoff: &mut Backoff) -> Result<(),
     storage.log.replace(storage.log.current().with_store(Arc::new(log)));
     context.disk_space.record_reopened(failure_count);
     context.waiting.send_replace(Some("starting".into()));
-    storage.mark_log_opened();
+    storage.log_opened.set();
     tracing::info!("opened the log after a start on a full disk");
     Ok(())
 }

@@ -28,7 +28,7 @@ pub(crate) fn finding(storage: &Storage) -> Option<Finding> {
 /// Checks the files of the data directory until the node stops.
 pub(crate) async fn run(storage: Arc<Storage>) {
     let context = &storage.context;
-    if context.stopping.run_until_cancelled(storage.wait_until_log_opened()).await.is_none() {
+    if context.stopping.run_until_cancelled(storage.log_opened.wait()).await.is_none() {
         return;
     }
     let data_dir = context.config.data_dir.clone();

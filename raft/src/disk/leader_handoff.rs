@@ -1,6 +1,6 @@
 //! A leader whose disk is low on space transfers leadership to a voter that has space.
 
-use crate::consensus::instance::Raft;
+use crate::consensus::instance::{Raft, RunningRaft};
 use crate::member::choose_successor;
 use crate::membership::raft_metrics::matched;
 use crate::membership::state::MembershipState;
@@ -20,7 +20,7 @@ pub(crate) async fn run(membership: Arc<MembershipState>) {
     let mut ticker = Ticker::new(ATTEMPT_INTERVAL, &context.stopping);
     while ticker.tick().await {
         if context.disk_space.is_low()
-            && let Some((me, raft)) = context.raft()
+            && let Some(RunningRaft { me, raft }) = context.running_raft()
         {
             hand_off_leadership(&membership, me.node_id, &raft).await;
         }

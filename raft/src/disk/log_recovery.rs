@@ -49,11 +49,11 @@ async fn keep_reopening(storage: &Storage) -> ReopenError {
 
 /// Stops Raft, retries opening the log until there is space, and starts Raft again.
 async fn reopen(storage: &Storage, backoff: &mut Backoff) -> Result<(), ReopenError> {
-    if !storage.was_log_opened() {
+    if !storage.log_opened.is_set() {
         return deferred_open::open(storage, backoff).await;
     }
     let context = &storage.context;
-    let why = context.disk_space.log_failures().last_message;
+    let why = context.disk_space.log_failures().last_message.unwrap_or_default();
     let Some(me) = context.identity.get().cloned() else {
         return Err(ReopenError::NoCluster { failure: why });
     };
@@ -148,9 +148,9 @@ pub(crate) fn align_log_to_state(
     }
     let next_index = store.state().last.map_or(0, |last| last.index + 1);
     if next_index <= applied.index {
-        let lost: Vec<LogRecord> =
+        let missing: Vec<LogRecord> =
             unconfirmed.into_iter().filter(|record| (next_index..=applied.index).contains(&record.pos.index)).collect();
-        append_durably(store, lost)?;
+        append_durably(store, missing)?;
     }
     let found = position_at(store, applied.index)?;
     if found != Some(applied) {
@@ -244,8 +244,8 @@ mod tests {
         ];
         for (case, unconfirmed, applied) in cases {
             let dir = log_of_five();
-            let outcome = reopened(&dir, unconfirmed, applied);
-            assert!(matches!(outcome, Err(error) if !error.is_disk_full()), "{case}");
+            let error = reopened(&dir, unconfirmed, applied).err();
+            assert_eq!(error.as_ref().map(ReopenError::is_disk_full), Some(false), "{case}: {error:?}");
         }
     }
 
@@ -270,8 +270,10 @@ mod tests {
         let dir = log_of_five();
         let with_fault = |hook: Arc<dyn FaultHook>| LogOptions { fault_hook: Some(hook), ..LogOptions::new(7) };
         let open = |options| open_store(dir.path().to_owned(), options, Vec::new(), Some(pos(5)), None);
-        assert!(matches!(open(with_fault(Arc::new(FullDisk))), Err(error) if error.is_disk_full()));
-        assert!(matches!(open(with_fault(Arc::new(BrokenDisk))), Err(error) if !error.is_disk_full()));
+        let full = open(with_fault(Arc::new(FullDisk))).err().unwrap();
+        assert!(full.is_disk_full(), "{full}");
+        let broken = open(with_fault(Arc::new(BrokenDisk))).err().unwrap();
+        assert!(!broken.is_disk_full(), "{broken}");
         assert!(open(LogOptions::new(7)).is_ok());
     }
 }

@@ -64,7 +64,7 @@ pub(crate) fn open_disk(
 fn open_and_check(config: &NodeConfig, callbacks: &LogCallbacks) -> Result<DataDir, OpenDiskError> {
     let unusable = |error| OpenDiskError::from_data_dir(&config.data_dir, error);
     let mut data_dir = DataDir::open(&config.data_dir).map_err(unusable)?;
-    if data_dir.presence().is_fresh() {
+    if data_dir.presence().is_unused() {
         let identity = new_identity(config);
         data_dir.create(&identity, &callbacks.options(identity.store_uuid, &config.limits)).map_err(unusable)?;
     }

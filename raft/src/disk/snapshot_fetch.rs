@@ -5,8 +5,9 @@
 use crate::consensus::instance::Raft;
 use crate::disk::storage::Storage;
 use crate::retry::Backoff;
+use crate::runtime::blocking;
 use crate::state::apply_thread::AppliedState;
-use crate::state::snapshot_codec::{self, CHUNK_TIMEOUT, SnapshotFile, blocking};
+use crate::state::snapshot_codec::{self, CHUNK_TIMEOUT, SnapshotFile};
 use crate::transport::channels::Purpose;
 use crate::transport::peer_error::PeerError;
 use crate::transport::peer_identity::PeerIdentity;
@@ -37,12 +38,21 @@ enum FetchError {
     NoAnswer,
     #[error("no data in time")]
     NoData,
+    /// The first chunk lacks the *head*, which contains the manifest.
     #[error("the snapshot has no head")]
     NoHead,
     #[error(transparent)]
     Receive(#[from] io::Error),
     #[error("its snapshot ends too early, at {0:?}")]
     TooOld(Option<LogPos>),
+}
+
+/// A failed attempt to fetch the snapshot of `peer`.
+#[derive(Debug, thiserror::Error)]
+#[error("{peer}: {source}")]
+struct FailedFetch {
+    peer: String,
+    source: FetchError,
 }
 
 /// The reason why the log can't be aligned with a fetched snapshot.
@@ -68,14 +78,14 @@ impl Storage {
         let context = &self.context;
         let mut backoff = BACKOFF;
         loop {
-            let errors = match self.fetch_from_any_peer(me, purged).await {
+            let messages: Vec<String> = match self.fetch_from_any_peer(me, purged).await {
                 Ok(fetched) => return self.install_fetched_snapshot(fetched).await,
-                Err(errors) => errors,
+                Err(errors) => errors.iter().map(ToString::to_string).collect(),
             };
             let reason = format!(
                 "this disk has no valid snapshot, and its log begins after index {}; fetching one from a peer: {}",
                 purged.index,
-                errors.join("; ")
+                messages.join("; ")
             );
             if context.waiting.borrow().as_ref() != Some(&reason) {
                 tracing::warn!("{reason}");
@@ -85,8 +95,8 @@ impl Storage {
         }
     }
 
-    /// Asks the peers in turn. If none provides a snapshot, returns the reason of each, for operators.
-    async fn fetch_from_any_peer(&self, me: &PeerIdentity, purged: LogPos) -> Result<Fetched, Vec<String>> {
+    /// Asks the peers in turn. If none provides a snapshot, returns the error of each.
+    async fn fetch_from_any_peer(&self, me: &PeerIdentity, purged: LogPos) -> Result<Fetched, Vec<FailedFetch>> {
         let config = &self.context.config;
         let mut errors = Vec::new();
         for peer in config.peers.iter().filter(|peer| peer.name != config.node_name) {
@@ -96,7 +106,7 @@ impl Storage {
                     self.snapshot_repairs.fetched.fetch_add(1, Ordering::Relaxed);
                     return Ok(fetched);
                 }
-                Err(why) => errors.push(format!("{}: {why}", peer.name)),
+                Err(source) => errors.push(FailedFetch { peer: peer.name.clone(), source }),
             }
         }
         Err(errors)
@@ -152,7 +162,7 @@ impl Storage {
             if let Err(error) = raft.trigger().snapshot().await {
                 tracing::warn!(%error, "could not trigger a snapshot");
             }
-            let newest_index = self.snapshot_index();
+            let newest_index = self.snapshot_index().unwrap_or(0);
             return Err(Status::unavailable(format!(
                 "its newest snapshot is at {newest_index}, but {at_least} is requested; it is taking a new one"
             )));
@@ -161,7 +171,7 @@ impl Storage {
         let manifest = file.wire_manifest().map_err(|e| Status::internal(e.to_string()))?.into();
         tracing::info!(peer = format!("{caller:016x}"), bytes = file.bytes(), "sending the newest snapshot to a peer");
         let head = wire::SnapshotHead { header: Some(me.header(caller)), vote: None, manifest };
-        Ok(file.chunks(head, Some(self.snapshots.clone())).map(Ok).boxed())
+        Ok(file.chunks(head, self.snapshots.clone()).map(Ok).boxed())
     }
 }
 

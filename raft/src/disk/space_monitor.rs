@@ -2,8 +2,7 @@
 
 use crate::disk::storage::Storage;
 use crate::disk_space::default_reserve;
-use crate::runtime::Ticker;
-use crate::state::snapshot_codec::blocking;
+use crate::runtime::{Ticker, blocking};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,7 +33,7 @@ pub(crate) async fn update(storage: &Storage) {
             return;
         }
     };
-    let snapshot_bytes = storage.snapshots.latest().map_or(0, |generation| generation.bytes());
+    let snapshot_bytes = storage.snapshots.latest().map_or(0, |generation| generation.disk_bytes());
     let index_bytes = context.state.published.view.load().status().bytes;
     let reserve_bytes =
         context.config.limits.disk_reserve_bytes.unwrap_or_else(|| default_reserve(snapshot_bytes, index_bytes));

@@ -23,8 +23,8 @@ pub(crate) struct Storage {
     pub(crate) store_uuid: u128,
     pub(crate) log: CurrentLog,
     pub(crate) log_callbacks: LogCallbacks,
-    /// A one-time signal: cancelled when the log is first opened. A node that was started on a full disk waits for it.
-    pub(crate) log_open: CancellationToken,
+    /// Set when the log is first opened. A node that was started on a full disk waits for it.
+    pub(crate) log_opened: Latch,
     pub(crate) snapshots: Arc<SnapshotStore>,
     /// The log is purged up to this position, but no local snapshot reaches it: one must be fetched from a peer.
     pub(crate) missing_snapshot: Option<LogPos>,
@@ -39,8 +39,8 @@ pub(crate) struct Storage {
     pub(crate) process_stalls: AtomicU64,
     /// Number of subdirectories of the data directory with damaged files that were moved aside.
     pub(crate) damaged_dirs: AtomicU64,
-    /// [`crate::NodeStatus::log_growth`], stored with [`f64::to_bits`].
-    pub(crate) log_growth: AtomicU64,
+    /// See [`crate::NodeStatus::log_growth`].
+    pub(crate) log_growth: Gauge,
 }
 
 /// Numbers of invalid snapshots that were set aside, and of replacements that were fetched from peers.
@@ -50,19 +50,39 @@ pub(crate) struct SnapshotRepairCounts {
     pub(crate) fetched: AtomicU64,
 }
 
+/// A flag that is set once, and that tasks can wait for.
+#[derive(Default)]
+pub(crate) struct Latch(CancellationToken);
+
+impl Latch {
+    pub(crate) fn set(&self) {
+        self.0.cancel();
+    }
+
+    pub(crate) fn is_set(&self) -> bool {
+        self.0.is_cancelled()
+    }
+
+    pub(crate) async fn wait(&self) {
+        self.0.cancelled().await;
+    }
+}
+
+/// A measurement that tasks share without a lock.
+#[derive(Default)]
+pub(crate) struct Gauge(AtomicU64);
+
+impl Gauge {
+    pub(crate) fn set(&self, value: f64) {
+        self.0.store(value.to_bits(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn get(&self) -> f64 {
+        f64::from_bits(self.0.load(Ordering::Relaxed))
+    }
+}
+
 impl Storage {
-    pub(super) fn mark_log_opened(&self) {
-        self.log_open.cancel();
-    }
-
-    pub(super) fn was_log_opened(&self) -> bool {
-        self.log_open.is_cancelled()
-    }
-
-    pub(crate) async fn wait_until_log_opened(&self) {
-        self.log_open.cancelled().await;
-    }
-
     pub(super) fn log_options(&self) -> LogOptions {
         self.log_callbacks.options(self.store_uuid, &self.context.config.limits)
     }
@@ -99,9 +119,9 @@ impl Storage {
         positions.filter(|pos| pos.index <= applied_index).max_by_key(|pos| pos.index)
     }
 
-    /// Log index of [`Storage::snapshot_pos`]; 0 for none.
-    pub(crate) fn snapshot_index(&self) -> u64 {
-        self.snapshot_pos().map_or(0, |pos| pos.index)
+    /// Log index of [`Storage::snapshot_pos`].
+    pub(crate) fn snapshot_index(&self) -> Option<u64> {
+        self.snapshot_pos().map(|pos| pos.index)
     }
 
     /// Log index of the second newest snapshot, if there is one.
@@ -111,13 +131,17 @@ impl Storage {
         previous.manifest().last.map(|pos| pos.index)
     }
 
-    /// Log index of the last purged entry; 0 for none.
-    pub(crate) fn purged_index(&self) -> u64 {
-        self.log.store().state().purged.map_or(0, |pos| pos.index)
+    /// Log index of the last purged entry, if there is one.
+    pub(crate) fn purged_index(&self) -> Option<u64> {
+        self.log.store().state().purged.map(|pos| pos.index)
     }
 
-    /// State of this disk, from which the peers can tell whether it is an outdated copy. A node that is still starting
-    /// must set `is_starting` in the result.
+    /// Like [`Storage::disk_state`], but before Raft starts, when the peers also check the vote and the log.
+    pub(crate) fn disk_state_at_start(&self, node_id: u64) -> DiskState {
+        DiskState { is_starting: true, ..self.disk_state(node_id) }
+    }
+
+    /// State of this disk while Raft runs, from which the peers can tell whether it is an outdated copy.
     pub(crate) fn disk_state(&self, node_id: u64) -> DiskState {
         let log = self.log.store().state();
         DiskState {
@@ -125,6 +149,7 @@ impl Storage {
             incarnation: self.incarnation.load(Ordering::Relaxed),
             start_id: self.context.start_id,
             vote_term: log.vote.map_or(0, |vote| vote.term),
+            // Applied entries may be only in a snapshot, which is on this disk too.
             last: log.last.max(self.context.state.published.summary().applied),
             is_starting: false,
         }

@@ -20,6 +20,8 @@ use tokio::time::Instant;
 const HEARTBEATS_UNTIL_DOUBT: u32 = 2;
 /// Longest pause between two steps while the leader is in doubt or a probe is in flight.
 const TICK: Duration = Duration::from_millis(20);
+/// A step that is later than planned by more than this shows a stall of this process.
+const MAX_STEP_DELAY: Duration = TICK;
 /// Interval of the first probes of a leaderless node. An early election needs three rounds of probes.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(5);
 /// Later, the interval is the time without a leader divided by this number, up to the heartbeat interval.
@@ -46,7 +48,7 @@ pub(super) struct Observation {
     pub(super) vote: Vote,
     pub(super) leader: Option<u64>,
     /// One set of voters, or two during a membership change.
-    pub(super) voters: Vec<BTreeSet<u64>>,
+    pub(super) voter_sets: Vec<BTreeSet<u64>>,
     pub(super) last_log_pos: Option<LogPos>,
     /// Age of the last message from the leader, or on the leader, of the last acknowledgment by a quorum.
     pub(super) contact_age: Option<Duration>,
@@ -61,23 +63,22 @@ impl Observation {
     }
 
     fn other_voters(&self) -> BTreeSet<u64> {
-        self.voters.iter().flatten().copied().filter(|id| *id != self.id).collect()
+        self.voter_sets.iter().flatten().copied().filter(|id| *id != self.id).collect()
     }
 
-    /// True if no other node is a voter.
-    fn is_alone(&self) -> bool {
-        self.other_voters().is_empty()
+    fn has_other_voters(&self) -> bool {
+        !self.other_voters().is_empty()
     }
 
     fn is_voter(&self) -> bool {
-        self.voters.iter().any(|voters| voters.contains(&self.id))
+        self.voter_sets.iter().any(|voters| voters.contains(&self.id))
     }
 
     /// True if the counted nodes are a quorum of each set of voters.
     fn is_quorum(&self, is_counted: impl Fn(u64) -> bool) -> bool {
         let has_quorum =
             |voters: &BTreeSet<u64>| voters.iter().filter(|id| is_counted(**id)).count() >= quorum(voters.len());
-        !self.voters.is_empty() && self.voters.iter().all(has_quorum)
+        !self.voter_sets.is_empty() && self.voter_sets.iter().all(has_quorum)
     }
 
     /// True if this node and the peers whose answers satisfy `agrees` are a quorum.
@@ -147,8 +148,9 @@ struct PeerProbes {
     sent_at: Option<Instant>,
     /// Number of consecutive failed probes.
     failures: u32,
+    /// When the peer last responded, even if only to say that it doesn't support probes.
     answered_at: Option<Instant>,
-    /// The answer to the last finished probe.
+    /// The answer to the last finished probe; `None` if that probe failed or is unsupported.
     last_answer: Option<TimedAnswer>,
 }
 
@@ -185,7 +187,7 @@ struct Timers {
     /// Random part of the delay of openraft's timer. Without it, all nodes with slow disks would stand at once.
     jitter: Duration,
     /// When this leader last began to transfer its leadership.
-    transferred_at: Option<Instant>,
+    transfer_started_at: Option<Instant>,
 }
 
 impl Rules {
@@ -273,7 +275,7 @@ impl Rules {
 
     /// Time since the last step. Time beyond the planned pause is a stall of this process, and doesn't count.
     fn running_time(&self, now: Instant) -> Duration {
-        now.saturating_duration_since(self.last_step).min(self.last_pause + TICK)
+        now.saturating_duration_since(self.last_step).min(self.last_pause + MAX_STEP_DELAY)
     }
 
     /// Resets the timers and the probes after this node's vote has changed.
@@ -300,7 +302,7 @@ impl Rules {
     /// True while this node's own disk may be the reason why it hears from no leader.
     fn should_delay_raft_timer(&self, own: &Observation, now: Instant) -> bool {
         // A sole voter has no other node's election or leadership to disrupt.
-        if own.is_alone() {
+        if !own.has_other_voters() {
             return false;
         }
         let timeout = self.timing.election_min + self.timers.jitter;
@@ -374,7 +376,7 @@ impl Rules {
             return (unexplained_silence >= self.timing.heartbeat).then_some("no leader was elected");
         };
         if own.is_leader() {
-            let has_lost_quorum = unexplained_silence >= self.timing.election_max && !own.is_alone();
+            let has_lost_quorum = unexplained_silence >= self.timing.election_max && own.has_other_voters();
             return has_lost_quorum.then_some("this node leads, but no quorum answers it");
         }
         let peer = self.peers.get(&leader)?;
@@ -423,13 +425,13 @@ impl Rules {
         let answers = self.recent_answers(own, now);
         // With a stalled disk, Raft can't write the vote for the new leader, and still seems to lead.
         let is_replaced = answers.values().any(|answer| answer.is_leader);
-        let is_transferring = self.timers.transferred_at.is_some_and(|at| now - at < self.timing.election_max);
+        let is_transferring = self.timers.transfer_started_at.is_some_and(|at| now - at < self.timing.election_max);
         let mut faster_voters = answers;
         faster_voters.retain(|_, answer| answer.write_time <= own.disk.worst() / FASTER_DISK_FACTOR);
         if is_replaced || is_transferring || !own.is_quorum(|id| faster_voters.contains_key(&id)) {
             return;
         }
-        self.timers.transferred_at = Some(now);
+        self.timers.transfer_started_at = Some(now);
         let log_ends = faster_voters.iter().map(|(id, answer)| (*id, answer.last_log_pos));
         plan.action = choose_successor(log_ends).map(Action::TransferTo);
     }

@@ -167,7 +167,7 @@ fn observe<V: Voter>(node: &V, raft: &Raft<V::Types, V::Machine>) -> Observation
         vote: stored_vote(&metrics.vote),
         // The metrics may still name this node after it has stopped leading.
         leader: metrics.current_leader.filter(|id| is_leader || *id != metrics.id),
-        voters: metrics.membership_config.membership().get_joint_config().clone(),
+        voter_sets: metrics.membership_config.membership().get_joint_config().clone(),
         last_log_pos,
         contact_age: contact.as_ref().map(|at| at.elapsed()),
         disk,

@@ -107,7 +107,7 @@ pub fn encode_command(stamped: &StampedCommand) -> Result<Arc<[u8]>, CodecError>
 pub fn decode_command(body: &[u8]) -> Result<StampedCommand, CodecError> {
     let StoredStampedCommand { stamp_us, command } =
         codec::decode_within(COMMAND_MAGIC, READABLE_VERSIONS, body, MAX_COMMAND_BYTES)?;
-    Ok(StampedCommand { stamp_us, command: from_stored(command)? })
+    Ok(StampedCommand { stamp_us, command: command.into_command()? })
 }
 
 /// Encodes a command that is forwarded to the leader, which adds the timestamp.
@@ -117,11 +117,8 @@ pub(crate) fn encode_forward(command: &Command) -> Result<Vec<u8>, CodecError> {
 
 /// Decodes a forwarded command.
 pub(crate) fn decode_forward(bytes: &[u8]) -> Result<Command, CodecError> {
-    from_stored(codec::decode_within(FORWARD_MAGIC, READABLE_VERSIONS, bytes, MAX_COMMAND_BYTES)?)
-}
-
-fn from_stored(command: StoredCommand<'_>) -> Result<Command, CodecError> {
-    command.into_command().ok_or(CodecError::UnknownName)
+    let stored: StoredCommand<'_> = codec::decode_within(FORWARD_MAGIC, READABLE_VERSIONS, bytes, MAX_COMMAND_BYTES)?;
+    stored.into_command()
 }
 
 /// Encodes a membership for the manifest of a snapshot, with the position of its log entry.
@@ -168,7 +165,7 @@ pub(crate) fn decode_entry(pos: LogPos, body: Arc<[u8]>) -> io::Result<Entry> {
 }
 
 /// Decodes the entry of a log record.
-pub(crate) fn from_record(record: LogRecord) -> io::Result<Entry> {
+pub(crate) fn decode_record(record: LogRecord) -> io::Result<Entry> {
     decode_entry(record.pos, record.body)
 }
 
@@ -195,7 +192,7 @@ mod tests {
         ];
         for (index, payload) in (1..).zip(payloads) {
             let pos = LogPos { term: 4, index };
-            let decoded = from_record(LogRecord { pos, body: encode_payload(&payload).unwrap() }).unwrap();
+            let decoded = decode_record(LogRecord { pos, body: encode_payload(&payload).unwrap() }).unwrap();
             assert_eq!(decoded.payload, payload);
             assert_eq!(decoded.log_id.committed_leader_id().term, pos.term);
             assert_eq!(decoded.log_id.index(), pos.index);

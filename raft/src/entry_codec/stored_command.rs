@@ -7,6 +7,7 @@ use prefixd_index::command::{Batch, Command};
 use prefixd_index::delta::{
     Chain, Delta, EngineDelta, EntryGroup, Event, EventKind, PackedHashes, RemovedHashes, SingleHashes, Stats, Update,
 };
+use prefixd_storage::CodecError;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -156,37 +157,38 @@ impl<'a> StoredCommand<'a> {
         }
     }
 
-    /// Converts the stored form back; `None` if it refers to a name outside its table.
-    pub(super) fn into_command(self) -> Option<Command> {
+    /// Converts the stored form back. Fails if it refers to a name outside its table.
+    pub(super) fn into_command(self) -> Result<Command, CodecError> {
         match self {
             Self::Deltas { names, batches } => {
                 let names: Vec<Arc<str>> = names.into_iter().map(|name| name.into()).collect();
-                let batches = batches.into_iter().map(|batch| batch.into_batch(&names)).collect::<Option<_>>()?;
-                Some(Command::Deltas(batches))
+                let batches = batches.into_iter().map(|batch| batch.into_batch(&names)).collect::<Result<_, _>>()?;
+                Ok(Command::Deltas(batches))
             }
-            Self::Other(command) => Some(command.into_owned()),
+            Self::Other(command) => Ok(command.into_owned()),
         }
     }
 }
 
 impl StoredBatch<'_> {
-    fn into_batch(self, names: &[Arc<str>]) -> Option<Batch> {
-        let deltas = self.deltas.into_iter().map(|delta| delta.into_delta(names)).collect::<Option<_>>()?;
-        Some(Batch { session: self.session, sequence: self.sequence, deltas })
+    fn into_batch(self, names: &[Arc<str>]) -> Result<Batch, CodecError> {
+        let deltas = self.deltas.into_iter().map(|delta| delta.into_delta(names)).collect::<Result<_, _>>()?;
+        Ok(Batch { session: self.session, sequence: self.sequence, deltas })
     }
 }
 
 impl StoredDelta<'_> {
-    fn into_delta(self, names: &[Arc<str>]) -> Option<Delta> {
+    fn into_delta(self, names: &[Arc<str>]) -> Result<Delta, CodecError> {
         let name = |index| name_at(names, index).map(|name| name.to_string());
-        Some(match self {
+        Ok(match self {
             Self::Update(update) => Delta::Update(update.into_update(names)?),
             Self::Event { replica, tenant, model, kind } => {
                 let kind = kind.into_owned();
                 Delta::Event(Event { kind, replica: name(replica)?, tenant: name(tenant)?, model: name(model)? })
             }
             Self::Engine { epoch, sequence, period_us, is_cleared, removed, update, is_leaving } => {
-                let removed = removed.into_iter().map(|removal| removal.into_hashes(names)).collect::<Option<_>>()?;
+                let removed =
+                    removed.into_iter().map(|removal| removal.into_hashes(names)).collect::<Result<_, _>>()?;
                 let update = update.into_update(names)?;
                 Delta::Engine(Box::new(EngineDelta {
                     epoch,
@@ -203,23 +205,23 @@ impl StoredDelta<'_> {
 }
 
 impl StoredUpdate<'_> {
-    fn into_update(self, names: &[Arc<str>]) -> Option<Update> {
+    fn into_update(self, names: &[Arc<str>]) -> Result<Update, CodecError> {
         let name = |index| name_at(names, index).map(|name| name.to_string());
-        Some(Update {
+        Ok(Update {
             replica: name(self.replica)?,
             tenant: name(self.tenant)?,
             model: name(self.model)?,
             scheme: name(self.scheme)?,
             timestamp_us: self.timestamp_us,
-            entries: self.entries.into_iter().map(|group| group.into_group(names)).collect::<Option<_>>()?,
+            entries: self.entries.into_iter().map(|group| group.into_group(names)).collect::<Result<_, _>>()?,
             stats: self.stats,
         })
     }
 }
 
 impl StoredGroup<'_> {
-    fn into_group(self, names: &[Arc<str>]) -> Option<EntryGroup> {
-        Some(EntryGroup {
+    fn into_group(self, names: &[Arc<str>]) -> Result<EntryGroup, CodecError> {
+        Ok(EntryGroup {
             adapter: name_at(names, self.adapter)?,
             tier: self.tier,
             chain: self.chain.map(Cow::into_owned),
@@ -229,11 +231,11 @@ impl StoredGroup<'_> {
 }
 
 impl StoredRemoval<'_> {
-    fn into_hashes(self, names: &[Arc<str>]) -> Option<RemovedHashes> {
-        Some(RemovedHashes { adapter: name_at(names, self.adapter)?, hashes: self.hashes.into_owned() })
+    fn into_hashes(self, names: &[Arc<str>]) -> Result<RemovedHashes, CodecError> {
+        Ok(RemovedHashes { adapter: name_at(names, self.adapter)?, hashes: self.hashes.into_owned() })
     }
 }
 
-fn name_at(names: &[Arc<str>], index: NameIndex) -> Option<Arc<str>> {
-    names.get(index as usize).cloned()
+fn name_at(names: &[Arc<str>], index: NameIndex) -> Result<Arc<str>, CodecError> {
+    names.get(index as usize).cloned().ok_or(CodecError::UnknownName)
 }

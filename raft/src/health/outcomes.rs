@@ -66,9 +66,9 @@ impl Outcomes {
         }
     }
 
-    /// Time for which this node, as the leader, has waited for a commit.
-    pub(super) fn uncommitted_for(&self) -> Duration {
-        self.uncommitted.map_or(Duration::ZERO, |entry| entry.first_seen_at.elapsed())
+    /// Time for which this node, as the leader, has waited for a commit; `None` if it isn't waiting.
+    pub(super) fn uncommitted_for(&self) -> Option<Duration> {
+        self.uncommitted.map(|entry| entry.first_seen_at.elapsed())
     }
 
     /// Returns the findings about the outcomes on this node and on the peers that answer.
@@ -77,8 +77,10 @@ impl Outcomes {
         let leader = context.reachable_leader();
         let mut findings = Vec::new();
         // This node waits for commits only if it leads. If it has lost its quorum, `leader` is `None`.
-        if leader.is_some() {
-            findings.extend(uncommitted_finding(own_name, self.uncommitted_for()));
+        if leader.is_some()
+            && let Some(waited) = self.uncommitted_for()
+        {
+            findings.extend(uncommitted_finding(own_name, waited));
         }
         let mut calls = Vec::new();
         for outcomes in &self.calls {
@@ -132,6 +134,7 @@ fn unsuccessful_calls_finding(kind: Kind, calls: &[NodeCalls]) -> Option<Finding
         "TIMEOUT" | "CANCELLED" | "DEADLINE_EXCEEDED" => "check the node's CPU and disk, and the caller's deadline",
         _ => "see the error message that the caller gets, and the log of that node",
     };
+    // tests/tidy/findings.rs requires each code to be spelled out where its finding is made.
     Some(match kind {
         Kind::Lookup => Finding::new(severity, codes::LOOKUPS_FAILING, problem, fix),
         Kind::Report => Finding::new(severity, codes::REPORTS_FAILING, problem, fix),

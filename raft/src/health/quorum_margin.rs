@@ -37,9 +37,10 @@ mod tests {
             // A membership change: all three old voters are reachable, but only three of the five new ones.
             (&[&[1, 2, 3], &[1, 2, 3, 4, 5]], &[1, 2, 3], Some(0)),
         ];
-        for (configurations, heard, wanted) in cases {
+        for (configurations, reachable, expected) in cases {
             let sets: Vec<BTreeSet<u64>> = configurations.iter().map(|ids| ids.iter().copied().collect()).collect();
-            assert_eq!(quorum_margin(&sets, |id| heard.contains(&id)), wanted, "{configurations:?} {heard:?}");
+            let margin = quorum_margin(&sets, |id| reachable.contains(&id));
+            assert_eq!(margin, expected, "{configurations:?} {reachable:?}");
         }
     }
 }

@@ -11,11 +11,12 @@ use crate::membership::promise::Promise;
 use crate::membership::raft_metrics::announced_members;
 use crate::node_status::{NodeStatus, Role};
 use crate::runtime::{micros, resident_bytes, wall_us};
-use crate::transport::disk_history::{DiskState, pos_to_wire};
-use crate::types::{TypeConfig, member_to_wire};
+use crate::transport::disk_history::DiskState;
+use crate::types::{TypeConfig, member_to_wire, pos_to_wire};
 use openraft::{RaftMetrics, ServerState};
 use prefixd_proto::node as wire;
 use prefixd_storage::Vote;
+use std::num::NonZeroU64;
 use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 
@@ -32,15 +33,12 @@ impl Health {
         let summary = context.state.published.summary();
         let mut peer_names: Vec<String> = context.config.peers.iter().map(|peer| peer.name.clone()).collect();
         peer_names.sort();
-        let members = match &metrics {
-            Some(metrics) if has_members(metrics) => announced_members(metrics),
-            // Until the log has a membership, report the nodes with which this node promised to create a cluster.
-            _ => own_disk.promise.iter().flat_map(Promise::as_members).map(|member| member_to_wire(&member)).collect(),
-        };
+        let members = known_members(metrics.as_ref(), own_disk.promise.as_ref());
         let log = self.storage.log.store().state();
         let Leadership { term, leader } =
             metrics.as_ref().map(|metrics| saved_leadership(metrics, log.vote)).unwrap_or_default();
         let outcomes = self.outcomes.lock().clone();
+        let uncommitted_for = outcomes.uncommitted_for().unwrap_or_default();
         wire::PeerStatusResponse {
             node_name: context.config.node_name.clone(),
             node_id: own_disk.node_id,
@@ -60,6 +58,7 @@ impl Health {
             incarnation: self.storage.incarnation.load(Ordering::Relaxed),
             cluster_time_us: context.state.published.now_us(),
             ready: context.is_ready(),
+            // A full or failed disk counts as low, because it accepts no entries either.
             low_disk_space: context.disk_space.problem().is_some(),
             start_id: context.start_id,
             has_leader: context.reachable_leader().is_some(),
@@ -70,8 +69,9 @@ impl Health {
             progress: Some(context.progress()),
             cannot_call: context.running_peers.not_answering(Instant::now()),
             answering_peers: context.answering_peers(),
-            uncommitted_ms: u64::try_from(outcomes.uncommitted_for().as_millis()).unwrap_or(u64::MAX),
+            uncommitted_ms: u64::try_from(uncommitted_for.as_millis()).unwrap_or(u64::MAX),
             calls: outcomes.calls,
+            // Unlike `last_log_index`, this includes entries that are only in a snapshot.
             last: pos_to_wire(log.last.max(summary.applied)),
         }
     }
@@ -107,6 +107,8 @@ impl Health {
         let configured_meta = &context.config.meta;
         let meta = if summary.meta_was_set { &summary.meta } else { configured_meta };
         let snapshot = storage.snapshots.latest();
+        let snapshot_taken_at_us = snapshot.as_ref().map(|generation| generation.manifest().time_us);
+        let max_entries = capacity(meta, NonZeroU64::new(configured_meta.max_entries), &published.view.load().status());
         let mut status = NodeStatus {
             node_name: context.config.node_name.clone(),
             node_id: own_disk.node_id,
@@ -119,11 +121,9 @@ impl Health {
             applied_index: summary.applied.map_or(0, |pos| pos.index),
             snapshot_index,
             purged_index,
-            snapshot_bytes: snapshot.as_ref().map_or(0, |generation| generation.bytes()),
-            max_entries: capacity(meta, configured_meta.max_entries, &published.view.load().status()),
-            snapshot_age_seconds: snapshot
-                .as_ref()
-                .map(|generation| now_us.saturating_sub(generation.manifest().taken_at_us) / 1_000_000),
+            snapshot_bytes: snapshot.as_ref().map_or(0, |generation| generation.disk_bytes()),
+            max_entries: max_entries.map(NonZeroU64::get),
+            snapshot_age_seconds: snapshot_taken_at_us.map(|at_us| now_us.saturating_sub(at_us) / 1_000_000),
             digest: summary.digest,
             cluster_time_us,
             wall_us,
@@ -131,7 +131,7 @@ impl Health {
             ready: unready_reason.is_none(),
             problem: unready_reason.or_else(|| self.disk_problem()),
             feature_level: summary.meta.feature_level,
-            queue_bytes: self.write.queue_bytes() as u64,
+            queue_bytes: self.write.pending_bytes() as u64,
             sweeps: summary.sweeps,
             audit_mismatches: summary.audit_mismatches,
             duplicate_batches: summary.duplicate_batches,
@@ -154,13 +154,13 @@ impl Health {
         let log_stats = storage.log.store().stats();
         NodeStatus {
             log_bytes: log_stats.disk_bytes,
-            log_write_pending_us: log_stats.writing_for.map_or(0, micros),
+            log_write_pending_us: log_stats.writing_for.map(micros),
             process_stalls: storage.process_stalls.load(Ordering::Relaxed),
-            log_growth: f64::from_bits(storage.log_growth.load(Ordering::Relaxed)),
+            log_growth: storage.log_growth.get(),
             disk_free_bytes: context.disk_space.free_bytes().unwrap_or(0),
             disk_reserve_bytes: context.disk_space.reserve_bytes(),
             disk_condition: context.disk_space.condition(),
-            log_reopenings: context.disk_space.reopenings(),
+            log_reopenings: context.disk_space.recovered_failures(),
             snapshots_set_aside: storage.snapshot_repairs.set_aside.load(Ordering::Relaxed),
             snapshots_fetched: storage.snapshot_repairs.fetched.load(Ordering::Relaxed),
             ..NodeStatus::default()
@@ -207,6 +207,15 @@ fn saved_leadership(metrics: &RaftMetrics<TypeConfig>, saved: Option<Vote>) -> L
         return Leadership { term: saved_term, leader: None };
     }
     Leadership { term: metrics.current_term, leader: metrics.current_leader }
+}
+
+/// The members to list for peers. Until the log has a membership, these are the founders in this node's promise.
+fn known_members(metrics: Option<&RaftMetrics<TypeConfig>>, promise: Option<&Promise>) -> Vec<wire::Member> {
+    match (metrics, promise) {
+        (Some(metrics), _) if has_members(metrics) => announced_members(metrics),
+        (_, Some(promise)) => promise.as_members().iter().map(member_to_wire).collect(),
+        (_, None) => Vec::new(),
+    }
 }
 
 fn has_members(metrics: &RaftMetrics<TypeConfig>) -> bool {

@@ -1,5 +1,6 @@
 //! Applies the [rules](crate::write::refusal) by which this node refuses writes.
 
+use crate::context::staleness::UNKNOWN_STALE_MS;
 use crate::health::quorum_margin::quorum_margin;
 use crate::health::state::Health;
 use crate::write::refusal::{Observation, Refusal, RefusalRules};
@@ -35,16 +36,17 @@ impl Health {
     fn observe_write_path(&self) -> Option<Observation> {
         let context = &self.context;
         let timing = &context.config.timing;
-        let (_, raft) = context.raft()?;
+        let raft = context.raft()?;
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         let is_reachable = |id| id == metrics.id || context.has_answered(id, context.longest_answer_gap());
         let margin = quorum_margin(metrics.membership_config.membership().get_joint_config(), is_reachable);
         let other_leader = metrics.current_leader.filter(|id| *id != metrics.id);
+        let stale_ms = context.stale_ms();
         Some(Observation {
-            staleness: Duration::from_millis(context.stale_ms()),
+            staleness: (stale_ms < UNKNOWN_STALE_MS).then(|| Duration::from_millis(stale_ms)),
             peer_staleness: context.peer_staleness(),
-            peer_write_time: context.peer_write_time(),
+            peer_write_time: context.peer_write_time().unwrap_or_default(),
             reaches_quorum: margin.is_some_and(|margin| margin >= 0),
             is_leader_unreachable: other_leader.is_some_and(|id| !context.has_answered(id, timing.election_min)),
         })

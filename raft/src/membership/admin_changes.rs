@@ -1,6 +1,6 @@
 //! Membership changes by operators: decided by [`crate::membership::change_rules`], carried out by the leader.
 
-use crate::consensus::instance::Raft;
+use crate::consensus::instance::{Raft, RunningRaft};
 use crate::member::Member;
 use crate::membership::change_refusal::Refusal;
 use crate::membership::change_rules::{
@@ -20,6 +20,7 @@ use openraft::{ChangeMembers, RaftMetrics, ServerState};
 use prefixd_proto::node as wire;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::OwnedMutexGuard;
+use tokio::task::JoinError;
 use tonic::Status;
 
 /// A change that an operator requests. Members are given by name or id.
@@ -48,7 +49,7 @@ pub(crate) struct ChangeDone {
     pub(crate) changed: bool,
 }
 
-/// This node didn't complete a change. Another attempt may succeed, except after [`ChangeError::Rejected`].
+/// This node didn't complete a change. Another attempt may succeed, except after `Refused` and `TaskFailed`.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ChangeError {
     #[error("this node does not lead")]
@@ -59,9 +60,11 @@ pub(crate) enum ChangeError {
     NewlyElected,
     #[error(transparent)]
     UnknownOutcome(#[from] UnknownOutcome),
-    /// The final answer for the operator.
+    /// A [`Refusal`], which is converted at once because it borrows from the leader's view.
     #[error("{}", .0.message())]
-    Rejected(Status),
+    Refused(Status),
+    #[error(transparent)]
+    TaskFailed(JoinError),
 }
 
 /// A change was started, and may have taken effect although it failed.
@@ -94,7 +97,7 @@ pub(crate) struct MemberAnswer {
 impl MembershipState {
     /// Checks a request against the rules and carries it out, if this node leads.
     pub(crate) async fn apply_change_on_leader(&self, request: &ChangeRequest) -> Result<ChangeDone, ChangeError> {
-        let Some((me, raft)) = self.context.raft() else { return Err(ChangeError::NotLeader) };
+        let Some(RunningRaft { me, raft }) = self.context.running_raft() else { return Err(ChangeError::NotLeader) };
         let resolved = self.resolve_change(request).await;
         // A voter may have failed since its last heartbeat, and a removal that can't be committed blocks all writes.
         let is_removal = matches!(request, ChangeRequest::Remove(_));
@@ -107,10 +110,11 @@ impl MembershipState {
             return Err(ChangeError::NotLeader);
         }
         let members = current_members(&metrics);
-        let decision =
-            self.with_leader_view(&metrics, |view| decide_with_answering(view, &resolved, answering.as_ref()));
+        let decision = self.with_leader_view(me.cluster_id, &metrics, |view| {
+            decide_with_answering(view, &resolved, answering.as_ref())
+        });
         tracing::info!(?request, decision = ?decision.as_ref().map_err(Status::message), "membership change requested");
-        match decision.map_err(ChangeError::Rejected)? {
+        match decision.map_err(ChangeError::Refused)? {
             Decision::Unchanged { message } => Ok(ChangeDone { message, changed: false }),
             Decision::Busy => Err(ChangeError::OtherChangeInProgress),
             Decision::TransferLeader(successor) => {
@@ -161,6 +165,7 @@ impl MembershipState {
         let others = current_members(metrics).into_iter().filter(|member| member.node_id != metrics.id);
         let requests = others.map(|member| async move {
             let addr = self.context.dialer.addr(&member.name, &member.addr);
+            // Callers treat all silent members alike, whatever the error.
             let status = self.context.peer_statuses.ask(&addr).await.ok();
             let status = status.filter(|status| status.node_id == member.node_id);
             MemberAnswer { member, status }
@@ -168,9 +173,10 @@ impl MembershipState {
         join_all(requests).await
     }
 
-    /// Calls a rule with this leader's view of the cluster. Raft must be running, or the view has no valid cluster id.
+    /// Calls a rule with this leader's view of the cluster.
     pub(crate) fn with_leader_view<T>(
         &self,
+        cluster_id: u128,
         metrics: &RaftMetrics<TypeConfig>,
         rule: impl FnOnce(&LeaderView<'_>) -> T,
     ) -> T {
@@ -180,7 +186,7 @@ impl MembershipState {
         let ids = metrics.membership_config.membership().nodes().map(|(id, _)| *id);
         let low_on_space: Vec<u64> = ids.filter(|id| self.context.has_low_disk_space(metrics, *id)).collect();
         rule(&LeaderView {
-            cluster_id: self.context.raft().map_or(0, |(me, _)| me.cluster_id),
+            cluster_id,
             leader: metrics.id,
             members: &current_members(metrics),
             is_changing: is_changing(metrics),
@@ -210,7 +216,7 @@ impl MembershipState {
         match task.await {
             Ok(Ok(message)) => Ok(ChangeDone { message, changed: true }),
             Ok(Err(error)) => Err(UnknownOutcome::Commit(error).into()),
-            Err(error) => Err(ChangeError::Rejected(Status::internal(error.to_string()))),
+            Err(error) => Err(ChangeError::TaskFailed(error)),
         }
     }
 }

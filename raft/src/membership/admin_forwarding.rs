@@ -65,10 +65,10 @@ impl History {
             status.code() != Code::Aborted || status.message().ends_with(UNKNOWN_OUTCOME_ADVICE);
     }
 
-    /// True if an earlier attempt explains the rejection of a removal. A leader answers `NotFound` only from a
+    /// True if an earlier attempt explains the refusal of a removal. A leader answers `NotFound` only from a
     /// committed membership, so this node's own membership, which may lag, is irrelevant.
-    fn implies_removal(&self, rejection: &Status) -> bool {
-        self.may_have_taken_effect && rejection.code() == Code::NotFound
+    fn implies_removal(&self, refusal: &Status) -> bool {
+        self.may_have_taken_effect && refusal.code() == Code::NotFound
     }
 }
 
@@ -108,7 +108,8 @@ impl MembershipState {
     async fn try_as_leader(&self, request: &ChangeRequest, origin: Origin, history: &mut History) -> Attempt {
         match self.apply_change_on_leader(request).await {
             Ok(done) => Attempt::Done(self.change_response(done)),
-            Err(ChangeError::Rejected(status)) => Attempt::GiveUp(self.explain_lost_quorum(status)),
+            Err(ChangeError::Refused(status)) => Attempt::GiveUp(self.explain_lost_quorum(status)),
+            Err(ChangeError::TaskFailed(error)) => Attempt::GiveUp(Status::internal(error.to_string())),
             Err(error @ (ChangeError::OtherChangeInProgress | ChangeError::NewlyElected)) => {
                 Attempt::Retry(Status::aborted(format!("{error}; run this again")))
             }
@@ -148,15 +149,15 @@ impl MembershipState {
         }
     }
 
-    /// Returns a success if a removal was rejected only because an earlier attempt has already removed the member.
+    /// Returns a success if a removal was refused only because an earlier attempt has already removed the member.
     fn completed_removal(
         &self,
         request: &ChangeRequest,
         history: &History,
-        rejection: &Status,
+        refusal: &Status,
     ) -> Option<wire::ChangeResponse> {
         let ChangeRequest::Remove(member) = request else { return None };
-        if !history.implies_removal(rejection) {
+        if !history.implies_removal(refusal) {
             return None;
         }
         let message = format!("{member} is no longer a member");
@@ -176,7 +177,7 @@ impl MembershipState {
         Some(self.change_response(ChangeDone { message, changed: true }))
     }
 
-    /// Names the lost quorum as the cause of a rejection, if this leader has lost its quorum.
+    /// Names the lost quorum as the cause of a refusal, if this leader has lost its quorum.
     fn explain_lost_quorum(&self, status: Status) -> Status {
         if status.code() != Code::FailedPrecondition || self.context.reachable_leader().is_some() {
             return status;

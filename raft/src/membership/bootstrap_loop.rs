@@ -1,5 +1,6 @@
 //! The loop of a node whose disk belongs to no cluster yet. Each *round* asks all peers, calls [`decide`], and carries
-//! out the action.
+//! out the action. Throughout, `seen` is the state of the disk at the start of the round. A [`Promise`] binds a disk to
+//! one proposed cluster.
 //!
 //! Disk writes block the thread for an fsync each, but there are only a few in the life of a disk. The reason for
 //! waiting is logged when it changes, and is shown in the node's readiness.
@@ -7,7 +8,7 @@
 use crate::config::Peer;
 use crate::member::MISSING_NODE_ID;
 use crate::membership::bootstrap_decision::{Action, Answers, DiskState, NodeIdentity, decide};
-use crate::membership::bootstrap_state::{BootstrapState, Disk, DiskFailure, Update};
+use crate::membership::bootstrap_state::{BootstrapState, ChangeOutcome, Disk, DiskFailure};
 use crate::membership::peers::{AskError, JoinAnswer, PeerAnswer, PeerState, Peers, PromiseAnswer};
 use crate::membership::promise::Promise;
 use crate::retry::Backoff;
@@ -35,7 +36,7 @@ pub struct Bootstrapped {
     /// Several nodes do so with the same list.
     pub initial_members: Option<Promise>,
     /// True if the node has just joined as a learner, and must call [`Bootstrapper::become_voter`] while Raft runs.
-    /// After a restart, [`must_join`](crate::membership::join_member::must_join) decides this.
+    /// After a restart, [`must_become_voter`](crate::membership::join_member::must_become_voter) decides this.
     pub is_learner: bool,
 }
 
@@ -80,11 +81,11 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
     /// Waits until the disk belongs to a cluster. Returns at once if it already does. This method is cancel safe.
     pub async fn bootstrap(&self, rng: &mut impl CryptoRng) -> Result<Bootstrapped, BootstrapError> {
         let mut backoff = BACKOFF;
-        let mut disk_state = self.state.watch();
+        let mut disk_watch = self.state.watch();
         let mut immediate_rounds = 0;
         loop {
             // The proof in `bootstrap_decision` requires that the disk is read before the peers are asked.
-            let seen = disk_state.borrow_and_update().clone();
+            let seen = disk_watch.borrow_and_update().clone();
             if let Some(failure) = self.state.failure() {
                 return Err(failure.into());
             }
@@ -103,7 +104,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
                 Step::Changed | Step::Idle => {
                     immediate_rounds = 0;
                     let pause = pin!(self.net.sleep(backoff.pause(rng.random())));
-                    let disk_change = pin!(disk_state.changed());
+                    let disk_change = pin!(disk_watch.changed());
                     let has_disk_changed = matches!(select(disk_change, pause).await, Either::Left(_));
                     if has_disk_changed {
                         backoff.reset();
@@ -155,7 +156,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
     async fn propose(&self, seen: &DiskState, promise: &Promise, to: &[String]) -> Result<Step, BootstrapError> {
         if seen.promise.is_none() {
             tracing::warn!("all peers are empty: founding a new cluster with them: {promise}");
-            if self.state.make_promise(seen, promise)? == Update::Outdated {
+            if self.state.make_promise(seen, promise)? == ChangeOutcome::Outdated {
                 return Ok(Step::Changed);
             }
         }
@@ -206,7 +207,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
     /// Writes the cluster id to the disk, unless the disk has changed since `seen`.
     fn adopt(&self, seen: &DiskState, bootstrapped: Bootstrapped) -> Result<Step, BootstrapError> {
         let Bootstrapped { cluster_id, node_id, .. } = bootstrapped;
-        if self.state.adopt(seen, cluster_id)? == Update::Outdated {
+        if self.state.adopt(seen, cluster_id)? == ChangeOutcome::Outdated {
             return Ok(Step::Changed);
         }
         tracing::info!(node_id = %format_args!("{node_id:016x}"), "this node belongs to cluster {cluster_id:032x}");

@@ -49,7 +49,7 @@ pub trait Disk: Send + Sync + 'static {
 
 /// The outcome of a change that was decided on the state `seen`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Update {
+pub enum ChangeOutcome {
     Written,
     /// The disk has changed since `seen`, and nothing was written.
     Outdated,
@@ -61,7 +61,7 @@ pub struct BootstrapState<D> {
     /// Held during a change. Contains the failure after which no more changes are made.
     write_lock: Mutex<Option<DiskFailure>>,
     /// The cached content of the disk.
-    state: watch::Sender<DiskState>,
+    cached: watch::Sender<DiskState>,
 }
 
 type WriteLock<'a> = MutexGuard<'a, Option<DiskFailure>>;
@@ -69,13 +69,13 @@ type WriteLock<'a> = MutexGuard<'a, Option<DiskFailure>>;
 impl<D: Disk> BootstrapState<D> {
     /// Reads the disk. Blocks.
     pub fn open(disk: D) -> Result<BootstrapState<D>, DiskFailure> {
-        let state = watch::Sender::new(disk.read()?);
-        Ok(BootstrapState { disk, write_lock: Mutex::new(None), state })
+        let cached = watch::Sender::new(disk.read()?);
+        Ok(BootstrapState { disk, write_lock: Mutex::new(None), cached })
     }
 
     /// Returns the cached content of the disk.
     pub fn state(&self) -> DiskState {
-        self.state.borrow().clone()
+        self.cached.borrow().clone()
     }
 
     /// Returns why no more changes are made: a write has failed, or [`Self::close`] was called.
@@ -91,7 +91,7 @@ impl<D: Disk> BootstrapState<D> {
 
     /// Returns a receiver that is notified of each change, and of a failed write.
     pub fn watch(&self) -> watch::Receiver<DiskState> {
-        self.state.subscribe()
+        self.cached.subscribe()
     }
 
     /// Answers a peer that asks for a promise. Blocks for an fsync.
@@ -116,19 +116,19 @@ impl<D: Disk> BootstrapState<D> {
     }
 
     /// Stores a promise, unless the disk has changed since `seen`. Blocks.
-    pub fn make_promise(&self, seen: &DiskState, promise: &Promise) -> Result<Update, DiskFailure> {
+    pub fn make_promise(&self, seen: &DiskState, promise: &Promise) -> Result<ChangeOutcome, DiskFailure> {
         let next = DiskState { promise: Some(promise.clone()), ..seen.clone() };
         self.compare_and_change(seen, next, |disk| disk.make_promise(promise))
     }
 
     /// Withdraws the promise, unless the disk has changed since `seen`. Blocks.
-    pub fn drop_promise(&self, seen: &DiskState) -> Result<Update, DiskFailure> {
+    pub fn drop_promise(&self, seen: &DiskState) -> Result<ChangeOutcome, DiskFailure> {
         let next = DiskState { promise: None, ..seen.clone() };
         self.compare_and_change(seen, next, D::clear_promise)
     }
 
     /// Assigns the disk to a cluster, unless the disk has changed since `seen`. Blocks.
-    pub fn adopt(&self, seen: &DiskState, cluster_id: u128) -> Result<Update, DiskFailure> {
+    pub fn adopt(&self, seen: &DiskState, cluster_id: u128) -> Result<ChangeOutcome, DiskFailure> {
         let next = DiskState { cluster_id: Some(cluster_id), ..seen.clone() };
         self.compare_and_change(seen, next, |disk| disk.adopt(cluster_id))
     }
@@ -148,13 +148,13 @@ impl<D: Disk> BootstrapState<D> {
         seen: &DiskState,
         next: DiskState,
         write: impl FnOnce(&D) -> Result<(), DiskFailure>,
-    ) -> Result<Update, DiskFailure> {
+    ) -> Result<ChangeOutcome, DiskFailure> {
         let lock = self.lock()?;
-        if *self.state.borrow() != *seen {
-            return Ok(Update::Outdated);
+        if *self.cached.borrow() != *seen {
+            return Ok(ChangeOutcome::Outdated);
         }
         self.change(lock, next, write)?;
-        Ok(Update::Written)
+        Ok(ChangeOutcome::Written)
     }
 
     /// Writes to the disk, and then publishes the state `next` or records the failure.
@@ -168,10 +168,10 @@ impl<D: Disk> BootstrapState<D> {
             *lock = Some(failure.clone());
             drop(lock);
             // Wakes the bootstrap loop, which then finds the failure.
-            self.state.send_modify(|_| {});
+            self.cached.send_modify(|_| {});
             return Err(failure);
         }
-        self.state.send_replace(next);
+        self.cached.send_replace(next);
         Ok(())
     }
 

@@ -12,13 +12,13 @@ impl MembershipState {
     /// because it may still be committed.
     pub(crate) fn required_level(&self) -> u32 {
         let current = self.context.state.published.summary().meta.feature_level;
-        current.max(self.level_proposed.load(Ordering::Relaxed))
+        current.max(self.min_join_level.load(Ordering::Relaxed))
     }
 
     /// Proposes a higher feature level if every member supports it. Must be called periodically on the leader.
     ///
     /// `Ok` doesn't mean that the level has risen: if this node can't propose now, or the proposal fails, the next
-    /// call tries again.
+    /// call tries again. The result of `propose` is therefore ignored.
     pub(crate) async fn raise_feature_level<T>(
         &self,
         propose: impl AsyncFnOnce(Command) -> T,
@@ -40,7 +40,7 @@ impl MembershipState {
             others.push(MemberSupport { name: answer.member.name, feature_max });
         }
         if let Some(level) = level_to_propose(meta.feature_level, own_max, &others)? {
-            if self.level_proposed.fetch_max(level, Ordering::Relaxed) < level {
+            if self.min_join_level.fetch_max(level, Ordering::Relaxed) < level {
                 tracing::info!(level, from = meta.feature_level, "raising the feature level");
             }
             propose(Command::ClusterMeta(ClusterMeta { feature_level: level, ..meta })).await;

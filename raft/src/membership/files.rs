@@ -2,8 +2,8 @@
 
 use crate::membership::bootstrap_decision::DiskState;
 use crate::membership::bootstrap_state::{Disk, DiskFailure};
-use crate::membership::promise::Promise;
-use prefixd_storage::{DataDir, DataDirError, Identity};
+use crate::membership::promise::{Founder, Promise};
+use prefixd_storage::{DataDir, DataDirError, Identity, PromisedMember};
 use std::path::PathBuf;
 
 /// The files of a node's identity and promise.
@@ -43,6 +43,12 @@ impl IdentityFiles {
         let identity = Identity::read(&path).map_err(DiskFailure::new)?;
         identity.ok_or_else(|| DiskFailure::new(MissingFiles::Deleted(path)))
     }
+
+    fn promise(&self) -> Result<Option<Promise>, DiskFailure> {
+        let Some(stored) = self.dir()?.promise().map_err(DiskFailure::new)? else { return Ok(None) };
+        let founders = stored.members.into_iter().map(|member| Founder::new(member.name, member.node_id)).collect();
+        Promise::new(stored.cluster_id, founders).map(Some).map_err(DiskFailure::new)
+    }
 }
 
 impl Disk for IdentityFiles {
@@ -51,17 +57,12 @@ impl Disk for IdentityFiles {
             return Ok(DiskState { node_id, cluster_id: None, promise: None });
         }
         let identity = self.identity()?;
-        let promise = self.dir()?.promise().map_err(DiskFailure::new)?;
-        let promise = promise.map(|held| Promise::new(held.cluster_id, held.members)).transpose();
-        Ok(DiskState {
-            node_id: identity.node_id,
-            cluster_id: identity.cluster_id,
-            promise: promise.map_err(DiskFailure::new)?,
-        })
+        Ok(DiskState { node_id: identity.node_id, cluster_id: identity.cluster_id, promise: self.promise()? })
     }
 
     fn make_promise(&self, promise: &Promise) -> Result<(), DiskFailure> {
-        let members = promise.founders().iter().map(|founder| (founder.name.clone(), founder.node_id)).collect();
+        let to_stored = |founder: &Founder| PromisedMember { name: founder.name.clone(), node_id: founder.node_id };
+        let members = promise.founders().iter().map(to_stored).collect();
         let stored = prefixd_storage::Promise { cluster_id: promise.cluster_id(), members };
         stored.make(&self.dir()?.promise_path()).map_err(DiskFailure::new)
     }

@@ -4,6 +4,7 @@
 //! differ in their addresses. The first leader then adds the addresses that it uses. A node that joins later can
 //! therefore reach all members, even if its own `--peers` lists only some.
 
+use crate::consensus::instance::RunningRaft;
 use crate::member::Member;
 use crate::membership::commit;
 use crate::membership::promise::Promise;
@@ -19,7 +20,7 @@ use std::collections::BTreeMap;
 impl MembershipState {
     /// Adds the addresses that this leader knows to members that have none. Must be called periodically on the leader.
     pub(crate) async fn record_missing_addresses(&self) {
-        let Some((me, raft)) = self.context.raft() else { return };
+        let Some(RunningRaft { me, raft }) = self.context.running_raft() else { return };
         let Ok(_one_at_a_time) = self.change_lock.try_lock() else { return };
         let metrics = raft.metrics().borrow_watched().clone();
         if metrics.state != ServerState::Leader || is_changing(&metrics) {

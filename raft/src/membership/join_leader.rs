@@ -3,7 +3,7 @@
 //!
 //! Raft changes voters in two steps. In between, the membership is *joint*: it has both the old and the new voters.
 
-use crate::consensus::instance::Raft;
+use crate::consensus::instance::{Raft, RunningRaft};
 use crate::membership::change_rules::MAX_MEMBER_LAG;
 use crate::membership::commit::{self, CommitError};
 use crate::membership::join_rules::{JoinChange, JoinStep, JoinView, next_join_step, stale_learners};
@@ -46,7 +46,7 @@ impl MembershipState {
             name: member.name,
             addr: member.node_addr,
             cluster_id,
-            promotion: request.promotion,
+            is_promotion: request.promotion,
             is_additional: request.is_additional,
         };
         self.advance_join(request).await
@@ -55,7 +55,7 @@ impl MembershipState {
     /// Takes the next step for a joining node, if this node leads.
     async fn advance_join(&self, request: JoinRequest) -> JoinAnswer {
         let busy = |reason: &str| JoinAnswer::Busy { reason: reason.into() };
-        let Some((me, raft)) = self.context.raft() else {
+        let Some(RunningRaft { me, raft }) = self.context.running_raft() else {
             return busy("this node belongs to no cluster yet");
         };
         let metrics = raft.metrics().borrow_watched().clone();
@@ -99,6 +99,7 @@ impl MembershipState {
             let changed = tokio::time::timeout(limit, execute_join_change(raft, change, request, one_at_a_time)).await;
             changed.unwrap_or(Err(CommitError::TimedOut))
         });
+        // After any failure, the node asks again, and the rules continue from whatever was committed.
         match task.await {
             Ok(Ok(answer)) => answer,
             Ok(Err(error)) => JoinAnswer::Busy { reason: error.to_string() },
@@ -108,8 +109,8 @@ impl MembershipState {
 
     /// Runs [`finish_joint_change`] with a time limit, unless another change is in progress. Must be called
     /// periodically on the leader, because a joint membership blocks all other changes.
-    pub(crate) async fn finish_joint_change(&self) {
-        let Some((_, raft)) = self.context.raft() else { return };
+    pub(crate) async fn try_finish_joint_change(&self) {
+        let Some(raft) = self.context.raft() else { return };
         let Ok(_one_at_a_time) = self.change_lock.try_lock() else { return };
         match tokio::time::timeout(self.context.config.timing.propose_timeout, finish_joint_change(&raft)).await {
             Ok(Ok(())) => {}
@@ -120,8 +121,8 @@ impl MembershipState {
 
     /// Runs [`remove_stale_learners`] with a time limit, unless another change is in progress. Must be called
     /// periodically on the leader.
-    pub(crate) async fn remove_stale_learners(&self) {
-        let Some((_, raft)) = self.context.raft() else { return };
+    pub(crate) async fn try_remove_stale_learners(&self) {
+        let Some(raft) = self.context.raft() else { return };
         let Ok(_one_at_a_time) = self.change_lock.try_lock() else { return };
         let timing = &self.context.config.timing;
         let removal = remove_stale_learners(&raft, timing.election_max);

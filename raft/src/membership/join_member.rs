@@ -25,7 +25,7 @@ pub(super) struct NoPeerAnswered(Vec<FailedCall>);
 
 /// Returns true if the node must call [`Bootstrapper::become_voter`]: its own Raft lists it as a learner, or it has
 /// joined a cluster and received no membership yet. A removed node must not rejoin by itself.
-pub fn must_join(members: &[Member], node_id: u64, is_founder: bool) -> bool {
+pub fn must_become_voter(members: &[Member], node_id: u64, is_founder: bool) -> bool {
     match members.iter().find(|member| member.node_id == node_id) {
         Some(member) => !member.voter,
         None => members.is_empty() && !is_founder,
@@ -38,7 +38,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
     pub async fn become_voter(&self, cluster_id: u128, rng: &mut impl Rng) -> Result<(), BootstrapError> {
         let mut backoff = BACKOFF;
         loop {
-            let request = JoinRequest { promotion: true, ..self.join_request(cluster_id) };
+            let request = JoinRequest { is_promotion: true, ..self.join_request(cluster_id) };
             let reason = match self.ask_leader(&request, self.other_nodes()).await {
                 Ok(JoinAnswer::Voter) => {
                     self.waiting.send_replace(None);
@@ -57,7 +57,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
     }
 
     /// Asks the leader once to add this disk again after its removal. Returns true if it is a member now, and false
-    /// after a refusal or a failed call.
+    /// after a refusal or a failed call. The cause is dropped, because the caller asks again in either case.
     pub async fn ask_to_return(&self, cluster_id: u128) -> bool {
         let answer = self.ask_leader(&self.join_request(cluster_id), self.other_nodes()).await;
         matches!(answer, Ok(JoinAnswer::Learner | JoinAnswer::Voter))
@@ -70,7 +70,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
             name: self.identity.name.clone(),
             addr: self.addr.clone(),
             cluster_id,
-            promotion: false,
+            is_promotion: false,
             is_additional: self.identity.is_additional(),
         }
     }

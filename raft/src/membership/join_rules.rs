@@ -154,7 +154,7 @@ fn check_joiner(view: &JoinView<'_>, joiner: &JoinRequest) -> Result<(), JoinRef
 /// Decides on a node whose name no member has.
 fn step_for_new_name(view: &JoinView<'_>, joiner: &JoinRequest) -> JoinStep {
     let JoinRequest { node_id, name, addr, .. } = joiner.clone();
-    if joiner.promotion {
+    if joiner.is_promotion {
         if !has_quorum(view) {
             // Another node may lead by now, and have added the joiner.
             return JoinStep::Busy(JoinDelay::NoQuorum);

@@ -3,6 +3,7 @@
 use crate::consensus::instance::Raft;
 use crate::membership::state::MembershipState;
 use crate::transport::peer_error::PeerError;
+use crate::transport::peer_identity::PeerIdentity;
 use crate::types::TypeConfig;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -35,7 +36,7 @@ pub(crate) enum TransferError {
 impl MembershipState {
     /// If this node leads, transfers leadership to the voter with the longest log. If that fails, tries the next best
     /// voter.
-    pub(crate) async fn resign(&self, own_id: u64, raft: &Raft) {
+    pub(crate) async fn resign(&self, me: &PeerIdentity, raft: &Raft) {
         // Wait for a change in progress, which the next leader would finish only at its periodic check. After the
         // timeout, the transfer proceeds without the lock.
         let _one_at_a_time = tokio::time::timeout(CHANGE_WAIT, self.change_lock.lock()).await;
@@ -45,9 +46,10 @@ impl MembershipState {
             if metrics.state != ServerState::Leader {
                 return;
             }
-            let Some(successor) = self.with_leader_view(&metrics, |view| view.successor(&tried)) else { return };
+            let successor = self.with_leader_view(me.cluster_id, &metrics, |view| view.successor(&tried));
+            let Some(successor) = successor else { return };
             tried.push(successor);
-            match self.transfer_leadership(own_id, raft, successor).await {
+            match self.transfer_leadership(me.node_id, raft, successor).await {
                 Ok(leader) => {
                     tracing::info!(leader = format!("{leader:016x}"), "transferred leadership");
                     return;

@@ -89,7 +89,7 @@ impl MembershipState {
         wire::ListMembersResponse {
             members,
             leader: context.reachable_leader(),
-            term: context.term(),
+            term: context.term().unwrap_or(0),
             cluster_id,
             seen_by: context.config.node_name.clone(),
             from_leader: context.is_leader(),

@@ -3,7 +3,7 @@
 use crate::config::Peer;
 use crate::context::Context;
 use crate::membership::peers::{AskError, JoinAnswer, JoinRequest, PeerAnswer, PeerState, Peers, PromiseAnswer};
-use crate::membership::promise::{InvalidPromise, Promise};
+use crate::membership::promise::{Founder, InvalidPromise, Promise};
 use crate::transport::channels::Purpose;
 use crate::transport::peer_error::PeerError;
 use crate::types::{cluster_id_from_wire, member_from_wire, member_to_wire};
@@ -13,20 +13,22 @@ use std::sync::Arc;
 
 /// Calls over the network.
 #[derive(Clone)]
-pub(crate) struct PeerCalls(pub(crate) Arc<Context>);
+pub(crate) struct PeerCalls {
+    pub(crate) context: Arc<Context>,
+}
 
 impl Peers for PeerCalls {
     fn wanted_members(&self) -> Vec<Peer> {
-        self.0.wanted_members.lock().clone()
+        self.context.wanted_members.lock().clone()
     }
 
     async fn status(&self, peer: &Peer) -> Result<PeerAnswer, AskError> {
-        peer_answer_from_wire(self.0.peer_statuses.ask(&peer.addr).await?)
+        peer_answer_from_wire(self.context.peer_statuses.ask(&peer.addr).await?)
     }
 
     async fn promise(&self, peer: &Peer, promise: &Promise) -> Result<PromiseAnswer, AskError> {
         let request = wire::PromiseRequest { promise: Some(promise_to_wire(promise)) };
-        let mut client = self.0.dialer.node_client(&peer.addr, Purpose::Requests)?;
+        let mut client = self.context.dialer.node_client(&peer.addr, Purpose::Requests)?;
         let answer = client.promise(request).await.map_err(PeerError::from)?.into_inner();
         if answer.promised {
             return Ok(PromiseAnswer::Promised);
@@ -37,7 +39,7 @@ impl Peers for PeerCalls {
 
     async fn join(&self, peer: &Peer, request: &JoinRequest) -> Result<JoinAnswer, AskError> {
         // A status call detects quickly that the peer is down. A join would wait much longer, and delay the next peer.
-        self.0.peer_statuses.ask(&peer.addr).await?;
+        self.context.peer_statuses.ask(&peer.addr).await?;
         let member = wire::Member {
             node_id: request.node_id,
             name: request.name.clone(),
@@ -46,12 +48,12 @@ impl Peers for PeerCalls {
         };
         let request = wire::JoinRequest {
             member: Some(member),
-            feature_max: self.0.config.feature_max,
+            feature_max: self.context.config.feature_max,
             cluster_id: request.cluster_id.to_be_bytes().to_vec().into(),
-            promotion: request.promotion,
+            promotion: request.is_promotion,
             is_additional: request.is_additional,
         };
-        let mut client = self.0.dialer.node_client(&peer.addr, Purpose::Requests)?;
+        let mut client = self.context.dialer.node_client(&peer.addr, Purpose::Requests)?;
         let answer = client.join(request).await.map_err(PeerError::from)?.into_inner();
         Ok(join_answer_from_wire(answer))
     }
@@ -106,7 +108,8 @@ pub(crate) fn promise_to_wire(promise: &Promise) -> wire::BootstrapPromise {
 
 pub(crate) fn promise_from_wire(promise: wire::BootstrapPromise) -> Result<Promise, InvalidPromise> {
     let cluster_id = cluster_id_from_wire(&promise.cluster_id)?;
-    Promise::new(cluster_id, promise.members.into_iter().map(|member| (member.name, member.node_id)).collect())
+    let founders = promise.members.into_iter().map(|member| Founder::new(member.name, member.node_id));
+    Promise::new(cluster_id, founders.collect())
 }
 
 /// Extracts the identity of a peer and the state of its disk from its status.

@@ -62,7 +62,7 @@ pub struct JoinRequest {
     pub addr: String,
     pub cluster_id: u128,
     /// True if the node is a learner already and asks to become a voter.
-    pub promotion: bool,
+    pub is_promotion: bool,
     /// True if the node isn't in its own peer list, which shows that it was started to enlarge the cluster.
     pub is_additional: bool,
 }

@@ -1,12 +1,12 @@
-//! Promise to create a cluster: its id and its initial members. Every initial member stores it before the cluster
-//! exists.
+//! Promise to create a cluster: its id and its initial members, the *founders*. Every founder stores it before the
+//! cluster exists.
 
 use crate::member::{MISSING_NODE_ID, Member};
 use crate::types::InvalidClusterId;
 use std::collections::BTreeSet;
 use std::fmt;
 
-/// Maximum number of initial members.
+/// Maximum number of founders.
 pub const MAX_FOUNDERS: usize = 64;
 /// Maximum length of a member name in bytes.
 pub const MAX_NAME_BYTES: usize = 255;
@@ -28,6 +28,12 @@ pub struct Founder {
     pub node_id: u64,
 }
 
+impl Founder {
+    pub fn new(name: impl Into<String>, node_id: u64) -> Founder {
+        Founder { name: name.into(), node_id }
+    }
+}
+
 /// A rule that a promise violates. Operators know a promise as a *founding list*.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum InvalidPromise {
@@ -36,7 +42,7 @@ pub(crate) enum InvalidPromise {
     #[error("a founding list with cluster id 0")]
     ZeroClusterId,
     #[error("a founding list of {0} members; 1 to {MAX_FOUNDERS} are allowed")]
-    MemberCount(usize),
+    FounderCount(usize),
     #[error("a founding list with a name of {0} bytes; 1 to {MAX_NAME_BYTES} are allowed")]
     NameLength(usize),
     #[error("a founding list that is not sorted by name: {name:?} before {next:?}")]
@@ -53,30 +59,29 @@ pub fn is_valid_name(name: &str) -> bool {
 }
 
 impl Promise {
-    /// Validates a promise. As in the promise file, `members` has each founder's name and disk id, sorted by name.
-    pub fn new(cluster_id: u128, members: Vec<(String, u64)>) -> Result<Promise, InvalidPromise> {
+    /// Validates a promise. `founders` must be sorted by name.
+    pub fn new(cluster_id: u128, founders: Vec<Founder>) -> Result<Promise, InvalidPromise> {
         if cluster_id == 0 {
             return Err(InvalidPromise::ZeroClusterId);
         }
-        if members.is_empty() || members.len() > MAX_FOUNDERS {
-            return Err(InvalidPromise::MemberCount(members.len()));
+        if founders.is_empty() || founders.len() > MAX_FOUNDERS {
+            return Err(InvalidPromise::FounderCount(founders.len()));
         }
-        if let Some((name, _)) = members.iter().find(|(name, _)| !is_valid_name(name)) {
-            return Err(InvalidPromise::NameLength(name.len()));
+        if let Some(founder) = founders.iter().find(|founder| !is_valid_name(&founder.name)) {
+            return Err(InvalidPromise::NameLength(founder.name.len()));
         }
-        for ((name, _), (next, _)) in members.iter().zip(&members[1..]) {
-            if name >= next {
-                return Err(InvalidPromise::Unsorted { name: name.clone(), next: next.clone() });
+        for (founder, next) in founders.iter().zip(&founders[1..]) {
+            if founder.name >= next.name {
+                return Err(InvalidPromise::Unsorted { name: founder.name.clone(), next: next.name.clone() });
             }
         }
-        if let Some((name, _)) = members.iter().find(|(_, id)| *id == MISSING_NODE_ID) {
-            return Err(InvalidPromise::ZeroNodeId { name: name.clone() });
+        if let Some(founder) = founders.iter().find(|founder| founder.node_id == MISSING_NODE_ID) {
+            return Err(InvalidPromise::ZeroNodeId { name: founder.name.clone() });
         }
-        let ids: BTreeSet<u64> = members.iter().map(|(_, id)| *id).collect();
-        if ids.len() != members.len() {
+        let ids: BTreeSet<u64> = founders.iter().map(|founder| founder.node_id).collect();
+        if ids.len() != founders.len() {
             return Err(InvalidPromise::DuplicateNodeId);
         }
-        let founders = members.into_iter().map(|(name, node_id)| Founder { name, node_id }).collect();
         Ok(Promise { cluster_id, founders })
     }
 
@@ -128,7 +133,7 @@ mod tests {
     use super::*;
 
     fn promise_of(members: &[(&str, u64)]) -> Result<Promise, InvalidPromise> {
-        Promise::new(7, members.iter().map(|(name, id)| ((*name).to_owned(), *id)).collect())
+        Promise::new(7, members.iter().map(|(name, id)| Founder::new(*name, *id)).collect())
     }
 
     #[test]
@@ -155,8 +160,8 @@ mod tests {
             let error = promise_of(&members).unwrap_err().to_string();
             assert!(error.contains(expected), "{members:?}: {error}");
         }
-        assert!(matches!(Promise::new(0, vec![("a".into(), 1)]), Err(InvalidPromise::ZeroClusterId)));
-        let many = (0..=MAX_FOUNDERS as u64).map(|id| (format!("n{id:03}"), id + 1)).collect();
-        assert!(matches!(Promise::new(1, many), Err(InvalidPromise::MemberCount(_))));
+        assert!(matches!(Promise::new(0, vec![Founder::new("a", 1)]), Err(InvalidPromise::ZeroClusterId)));
+        let many = (0..=MAX_FOUNDERS as u64).map(|id| Founder::new(format!("n{id:03}"), id + 1)).collect();
+        assert!(matches!(Promise::new(1, many), Err(InvalidPromise::FounderCount(_))));
     }
 }

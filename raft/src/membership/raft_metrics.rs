@@ -52,9 +52,6 @@ mod tests {
 
     /// A membership of the nodes 1 to `nodes`, of which 1 to `voters` are voters.
     fn stored(voters: u64, nodes: u64) -> Arc<StoredMembership> {
-        if nodes == 0 {
-            return Arc::default();
-        }
         let named: BTreeMap<u64, MemberNode> =
             (1..=nodes).map(|id| (id, MemberNode { name: format!("n{id}"), addr: String::new() })).collect();
         let voters: BTreeSet<u64> = (1..=voters).collect();
@@ -64,15 +61,17 @@ mod tests {
     #[test]
     fn announces_learners_once_they_are_committed() {
         let mut metrics = RaftMetrics::<TypeConfig>::new_initial(1);
+        let empty = Arc::<StoredMembership>::default;
         for (committed, effective, announced) in [
-            (stored(0, 0), stored(0, 0), vec![]),
+            (empty(), empty(), vec![]),
             // The founders must find themselves in the list before anything can be committed.
-            (stored(0, 0), stored(3, 3), vec![1, 2, 3]),
+            (empty(), stored(3, 3), vec![1, 2, 3]),
             (stored(3, 3), stored(3, 4), vec![1, 2, 3]),
             (stored(3, 4), stored(3, 4), vec![1, 2, 3, 4]),
             (stored(3, 4), stored(4, 4), vec![1, 2, 3, 4]),
         ] {
-            (metrics.committed_membership_config, metrics.membership_config) = (committed, effective);
+            metrics.committed_membership_config = committed;
+            metrics.membership_config = effective;
             let ids: Vec<u64> = announced_members(&metrics).iter().map(|member| member.node_id).collect();
             assert_eq!(ids, announced, "{metrics}");
         }

@@ -20,7 +20,7 @@ impl MembershipState {
         let context = &self.context;
         let mut ticker = Ticker::new(CHECK_INTERVAL, &context.stopping);
         while ticker.tick().await {
-            let Some((me, _)) = context.raft() else { continue };
+            let Some(me) = context.raft_identity() else { continue };
             self.check_for_removal(&me);
         }
     }
@@ -39,13 +39,13 @@ impl MembershipState {
             && contact_at.elapsed() < context.config.timing.election_max
         {
             // A leader's message from before the removal doesn't show that the disk was added again.
-            let is_member = self.removed.lock().as_ref().is_none_or(|removal| removal.detected_at < contact_at);
+            let is_member = self.removal.lock().as_ref().is_none_or(|removal| removal.detected_at < contact_at);
             if is_member {
                 self.mark_member();
             }
             return;
         }
-        let views = self.views(context.peer_addrs());
+        let views = Vec::from_iter(context.peer_addrs().iter().filter_map(|(name, addr)| self.peer_view(name, addr)));
         if views.is_empty() {
             // While no peer answers, the last result stands.
             return;
@@ -58,21 +58,21 @@ impl MembershipState {
 
     /// Why this disk is no longer a member, if it was removed.
     pub(crate) fn removal_reason(&self) -> Option<String> {
-        self.removed.lock().as_ref().map(|removal| removal.reason.clone())
+        self.removal.lock().as_ref().map(|removal| removal.reason.clone())
     }
 
     /// Records and logs why this disk is no longer a member, unless the reason is unchanged.
     pub(crate) fn mark_removed(&self, reason: String) {
-        let mut removed = self.removed.lock();
-        if removed.as_ref().is_none_or(|removal| removal.reason != reason) {
+        let mut known = self.removal.lock();
+        if known.as_ref().is_none_or(|removal| removal.reason != reason) {
             tracing::error!("{reason}");
-            *removed = Some(Removal { reason, detected_at: Instant::now() });
+            *known = Some(Removal { reason, detected_at: Instant::now() });
         }
     }
 
     fn mark_member(&self) {
-        let mut removed = self.removed.lock();
-        if removed.take().is_some() {
+        let mut known = self.removal.lock();
+        if known.take().is_some() {
             tracing::info!("this disk is a member again");
         }
     }
@@ -81,7 +81,7 @@ impl MembershipState {
     pub(crate) fn listed_peer_views(&self) -> Vec<PeerView> {
         let config = &self.context.config;
         let others = config.peers.iter().filter(|peer| peer.name != config.node_name);
-        self.views(others.map(|peer| (peer.name.clone(), peer.addr.clone())))
+        others.filter_map(|peer| self.peer_view(&peer.name, &peer.addr)).collect()
     }
 
     /// True if a peer of the same cluster answers this node and has contact with a leader.
@@ -92,18 +92,16 @@ impl MembershipState {
         recent.any(|sample| sample.status.has_leader && me.is_in_cluster(&sample.status.cluster_id))
     }
 
-    /// Returns the views of the peers that have answered recently, given their names and addresses.
-    fn views(&self, addrs: impl IntoIterator<Item = (String, String)>) -> Vec<PeerView> {
-        let views = addrs.into_iter().filter_map(|(name, addr)| {
-            let status = self.context.peer_statuses.recent(&addr)?.status;
-            Some(PeerView {
-                name,
-                node_id: status.node_id,
-                cluster_id: cluster_id_from_wire(&status.cluster_id).ok(),
-                leader: status.leader,
-                members: status.members.iter().cloned().map(member_from_wire).collect(),
-            })
-        });
-        views.collect()
+    /// Returns the view of a peer, if it has answered recently.
+    fn peer_view(&self, name: &str, addr: &str) -> Option<PeerView> {
+        let status = self.context.peer_statuses.recent(addr)?.status;
+        Some(PeerView {
+            name: name.to_owned(),
+            node_id: status.node_id,
+            // A peer without a cluster sends an empty id, which doesn't decode.
+            cluster_id: cluster_id_from_wire(&status.cluster_id).ok(),
+            leader: status.leader,
+            members: status.members.iter().cloned().map(member_from_wire).collect(),
+        })
     }
 }

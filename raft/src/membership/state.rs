@@ -19,10 +19,10 @@ pub(crate) struct MembershipState {
     pub(crate) bootstrap_state: Arc<BootstrapState<IdentityFiles>>,
     /// Held during a membership change: there is one at a time.
     pub(crate) change_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Highest feature level that this node has proposed.
-    pub(super) level_proposed: AtomicU32,
+    /// Lower bound for the feature level of joining nodes. It rises to each level that this node proposes.
+    pub(super) min_join_level: AtomicU32,
     /// Set while this disk is known not to be a member.
-    pub(super) removed: Mutex<Option<Removal>>,
+    pub(super) removal: Mutex<Option<Removal>>,
 }
 
 /// The removal of this disk from its cluster.
@@ -38,8 +38,8 @@ impl MembershipState {
             context,
             bootstrap_state: Arc::new(bootstrap_state),
             change_lock: Arc::default(),
-            level_proposed: AtomicU32::default(),
-            removed: Mutex::default(),
+            min_join_level: AtomicU32::default(),
+            removal: Mutex::default(),
         }
     }
 

@@ -8,7 +8,7 @@ use crate::membership::admin_forwarding::{Origin, response_time_limit};
 use crate::node::{Inner, Node};
 use crate::write::error::{CommittedCommand, SubmitError};
 use futures::stream::BoxStream;
-use prefixd_index::command::Command;
+use prefixd_index::command::{Audit, Command};
 use prefixd_index::limits::MAX_TEMPLATES;
 use prefixd_index::template::{Template, TemplateChange, TemplateId};
 use prefixd_index::{EntryFilter, View};
@@ -142,10 +142,10 @@ impl Admin for AdminService {
     async fn digest(&self, request: Request<wire::DigestRequest>) -> Result<Response<wire::DigestResponse>, Status> {
         let requested = request.into_inner().index.filter(|index| *index != 0);
         let known = match requested {
-            Some(index) => self.node.digest_at(index).map(|digest| (index, digest)),
+            Some(index) => self.node.digest_at(index).map(|digest| Audit { index, digest }),
             None => self.node.latest_digest(),
         };
-        let Some((index, digest)) = known else {
+        let Some(Audit { index, digest }) = known else {
             let applied = self.node.status().applied_index;
             let index = requested.unwrap_or(applied);
             let message = format!("the digest at {index} is not known on this node, which has applied {applied}");
@@ -247,7 +247,7 @@ impl Admin for AdminService {
     ) -> Result<Response<Self::ListEntriesStream>, Status> {
         let line = audit_with_message("ListEntries", &request);
         let wire::ListEntriesRequest { tenant, model, replica } = request.into_inner();
-        let entries = self.node.stream_entries(EntryFilter { tenant, model, replica });
+        let entries = self.node.stream_entries(EntryFilter::from_request(tenant, model, replica));
         Ok(Response::new(line.finish_after(entries)))
     }
 

@@ -30,8 +30,8 @@ impl Node {
             last_log_index: status.last_log_index,
             committed_index: status.committed_index,
             applied_index: status.applied_index,
-            snapshot_index: status.snapshot_index,
-            purged_index: status.purged_index,
+            snapshot_index: status.snapshot_index.unwrap_or(0),
+            purged_index: status.purged_index.unwrap_or(0),
             entries: totals.entries,
             prefixes: totals.prefixes,
             index_bytes: self.view().status().bytes,
@@ -90,6 +90,7 @@ impl Node {
 
     /// The replicas that the extension knows, but that aren't in the index because they send no events.
     pub(super) fn replicas_without_events(&self) -> Vec<wire::ListedReplica> {
+        // An error only means that no router is running, so there are no such replicas.
         self.admin_extension().map(|extension| extension.listed_replicas()).unwrap_or_default()
     }
 

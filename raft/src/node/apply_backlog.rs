@@ -12,7 +12,7 @@ pub(super) struct ApplyBacklog {
     /// Total size of the entries of `requests`.
     bytes: usize,
     /// The leader's commit index in the latest request.
-    commit_index: u64,
+    commit_index: Option<u64>,
 }
 
 struct ReceivedRequest {
@@ -23,7 +23,7 @@ struct ReceivedRequest {
 impl ApplyBacklog {
     /// Records the commit index of a request, and its entries if it has any.
     pub(super) fn push(&mut self, request: &AppendEntriesRequest) {
-        self.commit_index = request.commit.map_or(0, |commit| commit.index);
+        self.commit_index = request.commit.map(|commit| commit.index);
         if let Some(last) = request.entries.last() {
             let bytes = request.entries.iter().map(|entry| entry.body.len()).sum();
             self.requests.push_back(ReceivedRequest { last_index: last.index, bytes });
@@ -38,7 +38,8 @@ impl ApplyBacklog {
         let mut required_index = applied_index;
         while let Some(oldest) = self.requests.front() {
             let is_applied = oldest.last_index <= applied_index;
-            let must_wait = self.bytes > max_bytes && oldest.last_index <= self.commit_index;
+            let is_committed = self.commit_index.is_some_and(|commit_index| oldest.last_index <= commit_index);
+            let must_wait = self.bytes > max_bytes && is_committed;
             if !is_applied && !must_wait {
                 break;
             }
@@ -57,7 +58,7 @@ mod tests {
     /// Ten requests of 100 bytes each, with the log indexes 1 to 10.
     fn committed_up_to(commit_index: u64) -> ApplyBacklog {
         let requests = (1..=10).map(|last_index| ReceivedRequest { last_index, bytes: 100 }).collect();
-        ApplyBacklog { requests, bytes: 1_000, commit_index }
+        ApplyBacklog { requests, bytes: 1_000, commit_index: Some(commit_index) }
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Starts the background tasks of a node. The tasks in this file poll the peers, update the node's health, and maintain
 //! the [disk history](crate::transport::disk_history), which detects outdated copies of a member's disk.
 
+use crate::consensus::instance::RunningRaft;
 use crate::context::Context;
 use crate::context::fatal_error::FatalError;
 use crate::disk::{directory_monitor, leader_handoff, log_recovery, space_monitor};
@@ -9,11 +10,9 @@ use crate::election::task::Voter as _;
 use crate::health::stall_detector;
 use crate::membership::feature_level::UnsupportedLevel;
 use crate::node::{Inner, compaction, index_cap, leader_tasks};
-use crate::runtime::Ticker;
-use crate::state::apply_thread::panic_message;
-use crate::state::snapshot_codec::blocking;
+use crate::runtime::{Ticker, blocking, panic_message};
 use crate::transport::peer_identity::PeerIdentity;
-use crate::transport::peer_statuses::POLL_INTERVAL;
+use crate::transport::peer_statuses::{POLL_INTERVAL, PeerSample};
 use crate::types::{TypeConfig, current_members};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -98,11 +97,12 @@ async fn poll_peers_once(context: Arc<Context>) {
 /// Updates the history of the members' disks from the replication and from the peers' statuses. Fails this node if a
 /// peer rejects its disk.
 fn merge_and_check_disk_history(context: &Context, addrs: &[String]) {
-    let Some((me, _)) = context.raft() else { return };
+    let Some(me) = context.raft_identity() else { return };
     if let Some(metrics) = context.metrics() {
         context.disk_history.record_replication(&metrics);
     }
-    for status in addrs.iter().filter_map(|addr| Some(context.peer_statuses.recent(addr)?.status)) {
+    for addr in addrs {
+        let Some(PeerSample { status, .. }) = context.peer_statuses.recent(addr) else { continue };
         if !me.is_in_cluster(&status.cluster_id) {
             continue;
         }
@@ -121,7 +121,7 @@ async fn store_disk_history(context: Arc<Context>) {
     let mut attempted_at = Instant::now();
     let mut ticker = Ticker::new(POLL_INTERVAL, &context.stopping);
     while ticker.tick().await {
-        let Some((me, _)) = context.raft() else { continue };
+        let Some(me) = context.raft_identity() else { continue };
         let disks = context.disk_history.disks();
         let is_due = attempted_at.elapsed() >= DISK_HISTORY_INTERVAL && disks != attempted_disks;
         let has_restart = !have_same_starts(&disks, &attempted_disks);
@@ -175,7 +175,7 @@ async fn watch_raft_and_health(inner: Arc<Inner>) {
     let mut ticker = Ticker::new(TICK, &context.stopping);
     let mut had_ended = false;
     while ticker.tick().await {
-        if let Some((me, raft)) = context.raft() {
+        if let Some(RunningRaft { me, raft }) = context.running_raft() {
             let metrics = raft.metrics().borrow_watched().clone();
             // Raft also ends on a full disk, and is then restarted. Its end is fatal only if two ticks in a row see it.
             match &metrics.running_state {
@@ -209,7 +209,7 @@ fn update_leadership(inner: &Inner, metrics: &RaftMetrics<TypeConfig>) {
         context.set_last_known_leader(id);
         tracing::info!(term = metrics.current_term, leader = format!("{id:016x}"), this_node = is_leader, "new leader");
     }
-    context.state.published.counts_evictions.store(is_leader, Ordering::Relaxed);
+    context.state.published.set_counts_evictions(is_leader);
 }
 
 /// Puts the cluster's feature level into the headers of calls, and fails the node if it doesn't support that level.

@@ -5,7 +5,6 @@ use crate::consensus::instance::Raft;
 use crate::disk::storage::Storage;
 use crate::runtime::Ticker;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -20,17 +19,17 @@ const SNAPSHOT_RETRY: Duration = Duration::from_secs(30);
 pub(super) async fn run(storage: Arc<Storage>) {
     let context = &storage.context;
     let mut ticker = Ticker::new(CHECK_INTERVAL, &context.stopping);
-    let mut schedule = Schedule { snapshot_index: storage.snapshot_index(), bytes_at_snapshot: 0, pending: None };
+    let mut schedule = Schedule { start_index: growth_start_index(&storage), bytes_at_snapshot: 0, pending: None };
     while ticker.tick().await {
-        let Some((_, raft)) = context.raft() else { continue };
-        let snapshot_index = storage.snapshot_index();
+        let Some(raft) = context.raft() else { continue };
+        let start_index = growth_start_index(&storage);
         let applied_bytes = context.state.published.summary().applied_bytes;
-        schedule.observe_snapshot(snapshot_index, applied_bytes);
+        schedule.observe_snapshot(start_index, applied_bytes);
 
-        let due_bytes = storage.snapshots.latest().map_or(0, |latest| latest.bytes()).max(SNAPSHOT_LOG_BYTES);
+        let due_bytes = storage.snapshots.latest().map_or(0, |latest| latest.disk_bytes()).max(SNAPSHOT_LOG_BYTES);
         let growth = (applied_bytes - schedule.bytes_at_snapshot) as f64 / due_bytes as f64;
-        storage.log_growth.store(growth.to_bits(), Ordering::Relaxed);
-        let new_entries = context.state.published.applied_index().saturating_sub(snapshot_index);
+        storage.log_growth.set(growth);
+        let new_entries = context.state.published.applied_index().saturating_sub(start_index);
         let has_many_entries = context.config.limits.snapshot_log_entries.is_some_and(|max| new_entries >= max);
         if growth >= 1.0 || has_many_entries {
             schedule.trigger_snapshot(&raft, applied_bytes).await;
@@ -39,10 +38,15 @@ pub(super) async fn run(storage: Arc<Storage>) {
     }
 }
 
+/// The log index from which growth is counted: that of the latest snapshot, or else the beginning of the log.
+fn growth_start_index(storage: &Storage) -> u64 {
+    storage.snapshot_index().unwrap_or(0)
+}
+
 /// The latest snapshot and the next one. Sizes are readings of `applied_bytes`, a counter that starts at 0 with the
 /// process and never decreases.
 struct Schedule {
-    snapshot_index: u64,
+    start_index: u64,
     bytes_at_snapshot: u64,
     pending: Option<PendingSnapshot>,
 }
@@ -56,8 +60,8 @@ struct PendingSnapshot {
 impl Schedule {
     /// Measures the growth anew if the snapshot at `index` is new. A snapshot from the leader has no trigger.
     fn observe_snapshot(&mut self, index: u64, applied_bytes: u64) {
-        if index != self.snapshot_index {
-            self.snapshot_index = index;
+        if index != self.start_index {
+            self.start_index = index;
             self.bytes_at_snapshot =
                 self.pending.take().map_or(applied_bytes, |pending| pending.bytes_at_first_trigger);
         }
@@ -80,11 +84,12 @@ impl Schedule {
 /// Purges log entries that two snapshots cover, except those kept for peers that were away for a short time. A follower
 /// that needs a purged entry gets a snapshot. See `--keep-log-entries`.
 async fn purge_log(storage: &Storage) {
-    let Some((_, raft)) = storage.context.raft() else { return };
+    let Some(raft) = storage.context.raft() else { return };
     let Some(previous) = storage.previous_snapshot_index() else { return };
+    let Some(latest) = storage.snapshot_index() else { return };
     let kept = storage.context.config.limits.keep_log_entries;
-    let up_to = previous.min(storage.snapshot_index().saturating_sub(kept));
-    if up_to > storage.purged_index()
+    let up_to = previous.min(latest.saturating_sub(kept));
+    if up_to > storage.purged_index().unwrap_or(0)
         && let Err(error) = raft.trigger().purge_log(up_to).await
     {
         tracing::warn!(%error, up_to, "could not trigger a purge of the log");

@@ -6,7 +6,7 @@
 
 use crate::context::Context;
 use crate::finding_codes as codes;
-use crate::health::capacity::{is_half_full, lower_limit};
+use crate::health::capacity::{Limit, is_half_full, lower_limit};
 use crate::state::apply_thread::Measurement;
 use crate::state::published::StateSummary;
 use crate::write::path::WritePath;
@@ -18,10 +18,9 @@ use prefixd_index::shares::{
 };
 use prefixd_proto::finding::{Finding, Severity};
 use std::cmp::Reverse;
+use std::num::NonZeroU64;
 use std::time::Duration;
 
-/// How the flags and the log encode the absence of a limit. A computed cap is therefore at least 1.
-const NO_LIMIT: u64 = 0;
 /// New weights are proposed once a tenant's estimated size is off by 1/32 of an *equal share*, which is the memory
 /// limit divided by the number of tenants.
 const WEIGHT_TOLERANCE_DIVISOR: u64 = 32;
@@ -34,6 +33,7 @@ const FULL_FOR: Duration = Duration::from_secs(300);
 /// limit, and this node's flags. Only the leader may call it.
 pub(super) async fn propose_parameters(context: &Context, write: &WritePath, summary: &StateSummary) {
     let current = &summary.meta;
+    let current_cap = NonZeroU64::new(current.max_entries);
     let max_bytes = lowest_max_bytes(context, current);
     let status = context.state.published.view.load().status();
     // Weights that are in force must be withdrawn once the index has room again.
@@ -43,12 +43,15 @@ pub(super) async fn propose_parameters(context: &Context, write: &WritePath, sum
         if let Some(weights) = new_weights(max_bytes, &measured) {
             write.propose_best_effort(Command::SetEntryWeights(weights)).await;
         }
-        cap_for_memory(max_bytes, current.max_entries, &measured.status, &measured.tenants)
+        cap_for_memory(max_bytes, current_cap, &measured.status, &measured.tenants)
     } else {
-        cap_for_memory(max_bytes, current.max_entries, &status, &[])
+        cap_for_memory(max_bytes, current_cap, &status, &[])
     };
     let own = &context.config.meta;
-    let max_entries = lower_limit(own.max_entries, memory_cap);
+    let cap = lower_limit(NonZeroU64::new(own.max_entries), memory_cap);
+    // The log encodes the absence of a limit as 0.
+    let max_entries = cap.map_or(0, NonZeroU64::get);
+    let max_bytes = max_bytes.map_or(0, NonZeroU64::get);
     let wanted = ClusterMeta { feature_level: current.feature_level, max_entries, max_bytes, ..own.clone() };
     // A state without any parameters reads as the defaults: propose them until they are in the log.
     if wanted != *current || !summary.meta_was_set {
@@ -66,21 +69,21 @@ async fn measure_tenants(context: &Context) -> Option<Measurement> {
 }
 
 /// The lowest memory limit of the index among all members.
-fn lowest_max_bytes(context: &Context, current: &ClusterMeta) -> u64 {
+fn lowest_max_bytes(context: &Context, current: &ClusterMeta) -> Limit {
     // A member that doesn't answer may be the smallest, so it keeps the current limit in force.
     let of_peer = |addr: String| {
         context.peer_statuses.recent(&addr).map_or(current.max_bytes, |peer| peer.status.max_index_bytes)
     };
-    context.peer_addrs().into_values().map(of_peer).fold(context.config.meta.max_bytes, lower_limit)
+    let own = NonZeroU64::new(context.config.meta.max_bytes);
+    context.peer_addrs().into_values().map(of_peer).map(NonZeroU64::new).fold(own, lower_limit)
 }
 
 /// Reports a full index and the setting that limits it, if the cap has recently evicted entries.
 pub(super) fn finding(context: &Context) -> Option<Finding> {
     let published = &context.state.published;
-    let last_full_us = published.view.load().status().period.full_us;
-    let was_never_full = last_full_us == 0;
+    let last_full_us = published.view.load().status().period.last_full_us()?;
     let since_full = Duration::from_micros(published.now_us().saturating_sub(last_full_us));
-    if was_never_full || since_full > FULL_FOR {
+    if since_full > FULL_FOR {
         return None;
     }
     let ClusterMeta { max_entries, max_bytes, .. } = published.summary().meta;
@@ -97,13 +100,14 @@ pub(super) fn finding(context: &Context) -> Option<Finding> {
 
 /// Returns the weights that should replace the current ones, if any. The tenants must have entries, and be sorted by
 /// descending size.
-fn new_weights(max_bytes: u64, measured: &Measurement) -> Option<EntryWeights> {
+fn new_weights(max_bytes: Limit, measured: &Measurement) -> Option<EntryWeights> {
     let mut weights = EntryWeights::default();
-    if !is_half_full(&measured.status, max_bytes) || measured.tenants.len() < 2 {
+    let tenants_compete = is_half_full(&measured.status, max_bytes) && measured.tenants.len() > 1;
+    let (Some(max_bytes), true) = (max_bytes, tenants_compete) else {
         // No tenants compete for memory, so the weights are reset.
         return (weights != measured.weights).then_some(weights);
-    }
-    let equal_share = max_bytes / measured.tenants.len().min(MAX_WEIGHTS) as u64;
+    };
+    let equal_share = max_bytes.get() / measured.tenants.len().min(MAX_WEIGHTS) as u64;
     let mut is_outdated = false;
     for memory in measured.tenants.iter().take(MAX_WEIGHTS) {
         let mut weight = memory.bytes * WEIGHT_PER_BYTE / memory.entries;
@@ -119,22 +123,22 @@ fn new_weights(max_bytes: u64, measured: &Measurement) -> Option<EntryWeights> {
     is_outdated.then_some(weights)
 }
 
-/// Returns the cap for a memory limit of `max_bytes`, or the `current` cap if that is close enough. `tenants` must be
+/// Returns the cap for a memory limit, or the `current` cap if that is close enough. `tenants` must be
 /// sorted by descending size. If it is empty, all entries count as equally large.
-fn cap_for_memory(max_bytes: u64, current: u64, status: &IndexStatus, tenants: &[TenantMemory]) -> u64 {
+fn cap_for_memory(memory_limit: Limit, current: Limit, status: &IndexStatus, tenants: &[TenantMemory]) -> Limit {
     let entries = status.totals.entries + status.totals.dead_entries;
-    if max_bytes == NO_LIMIT {
-        return NO_LIMIT;
-    }
-    if !is_half_full(status, max_bytes) {
+    let max_bytes = memory_limit?.get();
+    if !is_half_full(status, memory_limit) {
         // The index is too small for a good measurement. Assume a typical entry size, but let the index double.
         // Rounding up keeps the cap from changing with every entry.
-        return (max_bytes / USUAL_ENTRY_BYTES).max((2 * entries).next_power_of_two());
+        let doubled = (2 * entries).next_power_of_two();
+        return NonZeroU64::new(doubled.max(max_bytes / USUAL_ENTRY_BYTES));
     }
     if status.bytes > max_bytes && tenants.len() > 1 {
         // The largest tenants lose entries, so the size of their entries matters, not the average.
         let excess_bytes = status.bytes - max_bytes + max_bytes / CAP_TOLERANCE_DIVISOR;
-        return entries.saturating_sub(entries_to_evict(excess_bytes, tenants)).max(1);
+        let remaining = entries.saturating_sub(entries_to_evict(excess_bytes, tenants));
+        return NonZeroU64::new(remaining.max(1));
     }
     let fitting = (entries as f64 * max_bytes as f64 / status.bytes as f64) as u64;
     let mut wanted = (fitting - fitting / CAP_TOLERANCE_DIVISOR).max(1);
@@ -142,7 +146,8 @@ fn cap_for_memory(max_bytes: u64, current: u64, status: &IndexStatus, tenants: &
         // An index that fits loses no entries.
         wanted = wanted.max(entries);
     }
-    if current.abs_diff(wanted) <= wanted / CAP_TOLERANCE_DIVISOR { current } else { wanted }
+    let is_close_enough = current.is_some_and(|cap| cap.get().abs_diff(wanted) <= wanted / CAP_TOLERANCE_DIVISOR);
+    if is_close_enough { current } else { NonZeroU64::new(wanted) }
 }
 
 /// Number of entries that free `excess_bytes` if the largest tenants shrink to a common size.
@@ -171,9 +176,12 @@ mod tests {
     use prefixd_index::Totals;
 
     const MAX_BYTES: u64 = 3_200_000;
+    const MEMORY_LIMIT: Limit = NonZeroU64::new(MAX_BYTES);
+    /// The absence of a cap, as the log encodes it.
+    const NO_LIMIT: u64 = 0;
 
     fn next_cap(current: u64, status: IndexStatus) -> u64 {
-        cap_for_memory(MAX_BYTES, current, &status, &[])
+        cap_for_memory(MEMORY_LIMIT, NonZeroU64::new(current), &status, &[]).expect("memory is limited").get()
     }
 
     fn index_with(entries: u64, bytes: u64) -> IndexStatus {
@@ -196,12 +204,12 @@ mod tests {
     fn weights_are_proposed_once_and_withdrawn_when_there_is_room() {
         let status = IndexStatus { bytes: 3_003_000, ..IndexStatus::default() };
         let mut measured = Measurement { status, tenants: tenants(), weights: EntryWeights::default() };
-        measured.weights = new_weights(MAX_BYTES, &measured).expect("the index is full");
+        measured.weights = new_weights(MEMORY_LIMIT, &measured).expect("the index is full");
         assert_eq!(measured.weights.of("long names") / WEIGHT_PER_BYTE, 2_000);
         assert_eq!(measured.weights.of("ordinary") / WEIGHT_PER_BYTE, 25);
         assert_eq!(measured.weights.of("new") / WEIGHT_PER_BYTE, USUAL_ENTRY_BYTES);
-        assert_eq!(new_weights(MAX_BYTES, &measured), None);
-        assert_eq!(new_weights(10 * MAX_BYTES, &measured), Some(EntryWeights::default()));
+        assert_eq!(new_weights(MEMORY_LIMIT, &measured), None);
+        assert_eq!(new_weights(NonZeroU64::new(10 * MAX_BYTES), &measured), Some(EntryWeights::default()));
     }
 
     #[test]

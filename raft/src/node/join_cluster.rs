@@ -6,7 +6,7 @@ use crate::context::staleness::UNKNOWN_STALE_MS;
 use crate::membership::bootstrap_loop::{BootstrapError, Bootstrapped, Bootstrapper, CALL_TIMEOUT};
 use crate::membership::files::IdentityFiles;
 use crate::membership::initial_members::{InitialMembersError, initialize_raft};
-use crate::membership::join_member::must_join;
+use crate::membership::join_member::must_become_voter;
 use crate::membership::peer_calls::PeerCalls;
 use crate::node::Inner;
 use crate::node::start_check::{self, StartCheckError};
@@ -52,13 +52,13 @@ pub(crate) async fn run(inner: Arc<Inner>) {
         peers: context.config.peers.clone(),
         addr: context.advertise_addr.clone(),
         state: inner.membership.bootstrap_state.clone(),
-        net: PeerCalls(context.clone()),
+        net: PeerCalls { context: context.clone() },
         call_timeout: CALL_TIMEOUT,
         waiting: context.waiting.clone(),
     };
     let mut rng = StdRng::from_rng(&mut rand::rng());
     // After a start on a full disk, the log opens later.
-    if context.stopping.run_until_cancelled(inner.storage.wait_until_log_opened()).await.is_none() {
+    if context.stopping.run_until_cancelled(inner.storage.log_opened.wait()).await.is_none() {
         return;
     }
     let outcome = context.stopping.run_until_cancelled(run_as_member(&inner, &bootstrapper, &mut rng)).await;
@@ -103,7 +103,8 @@ async fn stay_voter(
             needs_promotion = bootstrapper.ask_to_return(bootstrapped.cluster_id).await;
         }
         let members = inner.context.metrics().map(|metrics| current_members(&metrics));
-        needs_promotion |= members.is_some_and(|members| must_join(&members, bootstrapped.node_id, is_initial_member));
+        needs_promotion |=
+            members.is_some_and(|members| must_become_voter(&members, bootstrapped.node_id, is_initial_member));
         if needs_promotion {
             match bootstrapper.become_voter(bootstrapped.cluster_id, rng).await {
                 Ok(()) => needs_promotion = false,

@@ -12,7 +12,7 @@ use crate::runtime::Ticker;
 use crate::state::published::StateSummary;
 use crate::types::LogId;
 use crate::write::path::WritePath;
-use prefixd_index::command::{Audit, ClusterMeta, Command};
+use prefixd_index::command::{ClusterMeta, Command};
 use prefixd_index::engine::SilentEngine;
 use std::sync::Arc;
 use std::time::Duration;
@@ -109,8 +109,8 @@ impl<'a> LeaderTasks<'a> {
         // Try to raise the feature level at every tick until a member blocks it, so that a new cluster doesn't wait.
         let may_upgrade = summary.meta.feature_level < context.config.feature_max && self.upgrade_blocker.is_none();
         self.next_membership_check = now + if may_upgrade { TICK } else { MEMBERSHIP_INTERVAL };
-        membership.finish_joint_change().await;
-        membership.remove_stale_learners().await;
+        membership.try_finish_joint_change().await;
+        membership.try_remove_stale_learners().await;
         let propose = async |command| write.propose_best_effort(command).await;
         if let Err(blocked) = membership.raise_feature_level(propose).await
             && self.upgrade_blocker.as_ref() != Some(&blocked)
@@ -128,8 +128,8 @@ impl<'a> LeaderTasks<'a> {
         }
         let Inner { context, write, .. } = self.node;
         self.next_audit = now + context.config.timing.audit_interval;
-        if let Some((index, digest)) = context.state.published.latest_digest() {
-            write.propose_best_effort(Command::Audit(Audit { index, digest })).await;
+        if let Some(audit) = context.state.published.latest_digest() {
+            write.propose_best_effort(Command::Audit(audit)).await;
         }
     }
 

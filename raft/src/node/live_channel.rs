@@ -105,9 +105,9 @@ impl Node {
 
     fn live_client(&self, member: u64, purpose: Purpose) -> Result<(NodeClient<Channel>, PeerHeader), MemberCallError> {
         let context = &self.inner.context;
-        let (me, _) = context.raft().ok_or_else(|| MemberCallError::NoRaft { reason: context.no_raft_reason() })?;
-        // An unknown member has an empty address, so the call fails with a `PeerError`.
-        let addr = context.metrics().and_then(|metrics| context.addr_of(&metrics, member)).unwrap_or_default();
+        let me = context.raft_identity().ok_or_else(|| MemberCallError::NoRaft { reason: context.no_raft_reason() })?;
+        let addr = context.metrics().and_then(|metrics| context.addr_of(&metrics, member));
+        let addr = addr.ok_or(PeerError::NoAddress)?;
         Ok((context.dialer.node_client(&addr, purpose)?, me.header(member)))
     }
 }
@@ -154,7 +154,7 @@ fn frame(message: Bytes) -> Frame {
     Frame { header: None, message }
 }
 
-/// Unwraps the messages of a stream, and ends at its first error.
+/// Unwraps the messages of a stream. An error only ends the stream, because [`Messages`] hides the transport.
 fn into_messages(frames: Streaming<Frame>) -> Messages {
     tokio_stream::StreamExt::map_while(frames, Result::ok).map(|frame| frame.message).boxed()
 }

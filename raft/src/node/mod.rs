@@ -26,6 +26,7 @@ pub(crate) mod stop;
 mod voter;
 
 use crate::config::Peer;
+use crate::consensus::instance::RunningRaft;
 use crate::context::Context;
 use crate::context::fatal_error::FatalError;
 use crate::disk::storage::Storage;
@@ -44,7 +45,7 @@ use admin_extension::AdminExtension;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use prefixd_index::command::Command;
+use prefixd_index::command::{Audit, Command};
 use prefixd_index::delta::Delta;
 use prefixd_index::{Totals, View};
 use prefixd_proto::admin::ExplainRouteResponse;
@@ -279,7 +280,7 @@ impl Node {
 
     /// Watches the highest log index applied on this node.
     pub fn watch_applied(&self) -> watch::Receiver<u64> {
-        self.published().applied()
+        self.published().watch_applied()
     }
 
     /// Returns the changes to the replicas' caches in up to `limit` log entries, starting at log index `index`.
@@ -320,7 +321,7 @@ impl Node {
     }
 
     /// Returns the latest log index that has a digest, and that digest.
-    pub fn latest_digest(&self) -> Option<(u64, u128)> {
+    pub fn latest_digest(&self) -> Option<Audit> {
         self.published().latest_digest()
     }
 
@@ -395,8 +396,8 @@ impl Node {
     /// Transfers leadership to another voter, if this node leads. The node goes on working, and forwards writes to the
     /// new leader.
     pub async fn transfer_leadership(&self) {
-        if let Some((me, raft)) = self.inner.context.raft() {
-            self.inner.membership.resign(me.node_id, &raft).await;
+        if let Some(RunningRaft { me, raft }) = self.inner.context.running_raft() {
+            self.inner.membership.resign(&me, &raft).await;
         }
     }
 }

@@ -2,7 +2,7 @@
 //! node id of its target, which identifies a disk. The call is *admitted* only if both match this node, and the feature
 //! levels are compatible.
 
-use crate::consensus::instance::Raft;
+use crate::consensus::instance::{Raft, RunningRaft};
 use crate::consensus::no_space::no_space_status;
 use crate::context::fatal_error::FatalError;
 use crate::disk::snapshot_fetch::SnapshotStream;
@@ -87,7 +87,7 @@ impl NodeService {
                 context.config.node_name,
             )));
         }
-        let (me, raft) = context.raft().ok_or_else(|| self.raft_not_running())?;
+        let RunningRaft { me, raft } = context.running_raft().ok_or_else(|| self.raft_not_running())?;
         if header.to != me.node_id {
             return Err(Status::failed_precondition(format!(
                 "node mismatch: the request is for node id {}, this disk is {}",
@@ -120,8 +120,9 @@ impl NodeService {
         // A deposed leader may still send entries that were never committed.
         let own_vote = self.node.storage.log.store().state().vote;
         if own_vote.is_none_or(|own| vote_term >= own.term) {
-            self.fail_if_diverged(prev_log_id.as_ref().map(log_pos));
-            self.fail_if_diverged(leader_commit.as_ref().map(log_pos));
+            for leader_entry in prev_log_id.iter().chain(&leader_commit) {
+                self.fail_if_diverged(log_pos(leader_entry));
+            }
         }
         Ok((raft, AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }))
     }
@@ -135,16 +136,16 @@ impl NodeService {
         if required_index > applied_index {
             // The wait needs a limit, because entries that Raft has rejected are never applied.
             let until = Instant::now() + call_timeout(&context.config.timing);
-            self.node.write.dispatcher.applied(required_index, until).await;
+            self.node.write.dispatcher.wait_until_applied(required_index, until).await;
         }
     }
 
     /// Fails this node if `leader_entry` has the index of the last applied entry, but another term. The
     /// two logs then have different histories.
-    fn fail_if_diverged(&self, leader_entry: Option<LogPos>) {
+    fn fail_if_diverged(&self, leader_entry: LogPos) {
         let context = &self.node.context;
         let applied = context.state.published.summary().applied;
-        if let (Some(leader_entry), Some(applied)) = (leader_entry, applied)
+        if let Some(applied) = applied
             && leader_entry.index == applied.index
             && leader_entry.term != applied.term
         {
@@ -183,8 +184,8 @@ impl Node for NodeService {
         // The request reveals the IP address of the caller, and proves that the caller is running.
         if let (Some(source), Some(addr)) = (remote_addr(request.extensions()), context.peer_addrs().get(caller)) {
             context.dialer.resolver.record_source(addr, source.ip());
-            let has_answered = context.peer_statuses.recent(addr).is_some();
-            context.running_peers.record(caller, has_answered, Instant::now());
+            let contact = context.peer_statuses.contact(addr);
+            context.running_peers.record(caller, contact, Instant::now());
         }
         Ok(Response::new(self.node.health.peer_status(request.get_ref())))
     }
@@ -216,7 +217,7 @@ impl Node for NodeService {
         &self,
         request: Request<Streaming<wire::AppendEntriesRequest>>,
     ) -> Result<Response<Self::StreamAppendStream>, Status> {
-        let (_, raft) = self.node.context.raft().ok_or_else(|| self.raft_not_running())?;
+        let raft = self.node.context.raft().ok_or_else(|| self.raft_not_running())?;
         Ok(Response::new(serve_append_stream(Self { node: self.node.clone() }, &raft, request.into_inner())))
     }
 
@@ -464,6 +465,7 @@ fn forward_response(result: Result<CommittedCommand, ProposeError>) -> wire::For
         }
         Err(ProposeError::Submit(SubmitError::Rejected(reason))) => {
             response.reason = reason.to_string();
+            // `Refused` is the wire name of a permanent rejection.
             Outcome::Refused
         }
     };

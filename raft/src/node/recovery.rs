@@ -72,6 +72,7 @@ impl Node {
         let request = &self.inner.recovery_request;
         // Can't fail: this node holds the sender.
         _ = request.subscribe().wait_for(Option::is_some).await;
+        // The request is still set, because no other task consumes it.
         request.send_replace(None).unwrap_or_default()
     }
 
@@ -97,7 +98,7 @@ impl Node {
 fn require_lost_quorum(assessment: RecoveryAssessment) -> Result<String, NodeRecoveryError> {
     match assessment {
         RecoveryAssessment::Lost(description) => Ok(description),
-        RecoveryAssessment::Unsafe(assessment) | RecoveryAssessment::Refuse(assessment) => {
+        RecoveryAssessment::Unsafe(assessment) | RecoveryAssessment::Pointless(assessment) => {
             Err(NodeRecoveryError::Refused { assessment })
         }
     }

@@ -9,7 +9,7 @@ use crate::disk::deferred_open::log_or_placeholder;
 use crate::disk::error::OpenDiskError;
 use crate::disk::log_callbacks::LogCallbacks;
 use crate::disk::open::{OpenedDisk, open_disk};
-use crate::disk::storage::{SnapshotRepairCounts, Storage};
+use crate::disk::storage::{Gauge, Latch, SnapshotRepairCounts, Storage};
 use crate::disk::{space_monitor, standalone};
 use crate::health::state::Health;
 use crate::membership::state::MembershipState;
@@ -32,7 +32,6 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 /// Maximum number of connections on the node port, for peers and operators.
 const MAX_CONNECTIONS: usize = 256;
@@ -131,10 +130,9 @@ fn assemble(
     let disk_space = log_callbacks.disk_space.clone();
     let fatal_error = log_callbacks.fatal_error.clone();
     let log = log_or_placeholder(log, &disk_space);
-    // The token is a latch: cancelling it signals that the log is open.
-    let log_open = CancellationToken::new();
+    let log_opened = Latch::default();
     if !disk_space.is_reopening() && !disk_space.has_failed() {
-        log_open.cancel();
+        log_opened.set();
     }
     let panic_sender = fatal_error.clone();
     let on_panic = move |why: String| report_first_error(&panic_sender, FatalError::Other(why));
@@ -150,7 +148,7 @@ fn assemble(
         store_uuid: identity.store_uuid,
         log: CurrentLog::new(RaftLog::new(log)),
         log_callbacks,
-        log_open,
+        log_opened,
         snapshots: Arc::new(snapshots),
         missing_snapshot: loaded.missing_up_to,
         snapshot_repairs: SnapshotRepairCounts { set_aside: loaded.set_aside_count.into(), ..Default::default() },
@@ -159,7 +157,7 @@ fn assemble(
         highest_committed: AtomicU64::default(),
         process_stalls: AtomicU64::default(),
         damaged_dirs: AtomicU64::default(),
-        log_growth: AtomicU64::default(),
+        log_growth: Gauge::default(),
     });
     let health = Arc::new(Health::new(membership.clone(), write.clone(), storage.clone()));
     let backups = Backups::new(context.clone());

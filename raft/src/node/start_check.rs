@@ -6,8 +6,7 @@ use crate::context::fatal_error::DiskRejected;
 use crate::entry_codec;
 use crate::membership::other_cluster::detect_other_cluster;
 use crate::node::Inner;
-use crate::state::snapshot_codec::blocking;
-use crate::transport::disk_history::DiskState;
+use crate::runtime::blocking;
 use crate::types::{Membership, Payload, members_of};
 use futures::StreamExt;
 use prefixd_proto::node::PeerStatusResponse;
@@ -45,7 +44,7 @@ pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_i
     {
         check_not_a_copy(context, node_id, &context.config.node_name, &status)?;
     }
-    let disk = DiskState { is_starting: true, ..inner.storage.disk_state(node_id) };
+    let disk = inner.storage.disk_state_at_start(node_id);
     context.peer_statuses.present_disk(cluster_id, disk);
     let mut logged_reason = None;
     loop {
@@ -121,7 +120,7 @@ fn last_membership(log: &dyn LogStore, first_index: u64, applied: Membership) ->
         let Some(last) = records.last() else { break };
         next = last.pos.index + 1;
         for record in records {
-            if let Payload::Membership(membership) = entry_codec::from_record(record)?.payload {
+            if let Payload::Membership(membership) = entry_codec::decode_record(record)?.payload {
                 latest = membership;
             }
         }

@@ -1,6 +1,7 @@
 //! Planned stop of a node: transfers leadership, waits for pending writes, stops Raft and closes the log. The
 //! membership stays as it is.
 
+use crate::consensus::instance::RunningRaft;
 use crate::node::{Inner, Node};
 use prefixd_storage::{DataDirError, LogError};
 use std::time::Duration;
@@ -107,7 +108,7 @@ impl Inner {
         context.stopping.cancel();
         // Waits for the calls of `Node::submit_early` in progress. Later calls see that the node is stopping.
         self.write.wait_for_early_ack_guards();
-        let Some((me, raft)) = context.raft() else {
+        let Some(RunningRaft { me, raft }) = context.running_raft() else {
             context.stopped.cancel();
             return;
         };
@@ -116,7 +117,7 @@ impl Inner {
         let queues = self.write.queues();
         let last_early_ack = queues.early_acks().last();
         _ = tokio::time::timeout(context.config.timing.heartbeat, queues.flush(last_early_ack)).await;
-        let resigned = self.membership.resign(me.node_id, &raft);
+        let resigned = self.membership.resign(&me, &raft);
         if timeout_at(started + phases.leadership_transferred, resigned).await.is_err() {
             tracing::warn!("could not transfer leadership in time: an election will find a leader");
         }

@@ -1,7 +1,7 @@
 //! The parts of a running node that [`crate::election`] needs.
 
 use crate::config::Timing;
-use crate::consensus::instance::Raft;
+use crate::consensus::instance::{Raft, RunningRaft};
 use crate::consensus::state_machine::StateMachine;
 use crate::election::probe::{DiskLatency, ProbeAnswer, ProbeResult};
 use crate::election::task::{ElectionState, Voter};
@@ -24,7 +24,7 @@ impl Voter for Inner {
     type Machine = StateMachine;
 
     fn running_raft(&self) -> Option<Raft> {
-        self.context.raft().map(|(_, raft)| raft)
+        self.context.raft()
     }
 
     fn timing(&self) -> Timing {
@@ -37,7 +37,7 @@ impl Voter for Inner {
 
     fn disk_latency(&self) -> DiskLatency {
         let stats = self.storage.log.store().stats();
-        DiskLatency { pending: stats.writing_for.unwrap_or_default(), usual: stats.write_time }
+        DiskLatency { pending: stats.writing_for.unwrap_or_default(), usual: stats.write_time.unwrap_or_default() }
     }
 
     fn has_disk_space(&self) -> bool {
@@ -82,7 +82,7 @@ impl Inner {
     /// Returns `None` if Raft isn't running, or the member has no valid address. Probes share the connection of
     /// forwarded writes, so they detect the failures that would affect writes.
     fn prepare_probe(&self, id: u64) -> Option<Probe> {
-        let (me, raft) = self.context.raft()?;
+        let RunningRaft { me, raft } = self.context.running_raft()?;
         let addr = self.context.addr_of(&raft.metrics().borrow_watched(), id)?;
         let client = self.context.dialer.node_client(&addr, Purpose::Requests).ok()?;
         let request = wire::ProbeRequest { header: Some(me.header(id)) };

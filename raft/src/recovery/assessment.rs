@@ -59,8 +59,8 @@ impl PeerLiveness {
 /// Result of [`assess`], with an explanation for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RecoveryAssessment {
-    /// Recovery is pointless or would lose more than necessary. The operator can't override this.
-    Refuse(String),
+    /// The disk has no data of a cluster, or is its only voter. The operator can't override this.
+    Pointless(String),
     /// A quorum may be alive, or another disk is better. Proceeds only if the operator insists on a second cluster.
     Unsafe(String),
     /// The quorum is lost. Proceeds if the operator confirms; the text says what is lost.
@@ -76,7 +76,7 @@ pub fn assess(
     liveness: &BTreeMap<u64, PeerLiveness>,
 ) -> RecoveryAssessment {
     let Some(cluster_id) = cluster_id else {
-        return RecoveryAssessment::Refuse(
+        return RecoveryAssessment::Pointless(
             "this disk belongs to no cluster, so there is nothing to recover; start it with `prefixd serve`, or \
              recover the disk of another node"
                 .into(),
@@ -84,7 +84,7 @@ pub fn assess(
     };
     let voters: Vec<&Member> = members.iter().filter(|member| member.voter).collect();
     if voters.is_empty() {
-        return RecoveryAssessment::Refuse(format!(
+        return RecoveryAssessment::Pointless(format!(
             "this disk has joined cluster {cluster_id:032x} but received no data from it; recover the disk of \
              another node"
         ));
@@ -92,7 +92,7 @@ pub fn assess(
     let own = members.iter().find(|member| member.node_id == node_id);
     let is_voter = own.is_some_and(|member| member.voter);
     if is_voter && voters.len() == 1 {
-        return RecoveryAssessment::Refuse(format!(
+        return RecoveryAssessment::Pointless(format!(
             "this disk is the only voter of cluster {cluster_id:032x}, so nothing is lost; start it with \
              `prefixd serve`"
         ));
@@ -239,7 +239,7 @@ mod tests {
             (Some(7), "a1 b2?", "the only voter"),
         ] {
             let found = assess(cluster, OWN_ID, &members(text), &none);
-            assert!(matches!(&found, RecoveryAssessment::Refuse(why) if why.contains(part)), "{text}: {found:?}");
+            assert!(matches!(&found, RecoveryAssessment::Pointless(why) if why.contains(part)), "{text}: {found:?}");
         }
     }
 
@@ -275,7 +275,7 @@ mod tests {
                         assert_eq!(why.contains("only a learner"), is_learner, "{case}");
                         assert_eq!(why.contains("no longer a member"), own.is_none(), "{case}");
                     }
-                    RecoveryAssessment::Refuse(_) => panic!("{case}"),
+                    RecoveryAssessment::Pointless(_) => panic!("{case}"),
                 }
             }
         }

@@ -10,6 +10,7 @@ mod expiry;
 pub(crate) mod online;
 mod restore;
 pub(crate) mod take;
+mod transfer;
 
 #[cfg(test)]
 #[expect(clippy::unwrap_used, reason = "a test that cannot go on panics")]

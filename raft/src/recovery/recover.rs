@@ -13,9 +13,8 @@ use crate::state::apply_thread::{AppliedState, SnapshotPoint};
 use crate::state::snapshot_codec::{self, log_set_aside};
 use crate::state::snapshot_load::{MissingSnapshot, load_snapshot};
 use crate::transport::channels::Dialer;
-use crate::transport::disk_history::pos_from_wire;
 use crate::transport::peer_statuses::PeerStatuses;
-use crate::types::{MemberNode, Payload, cluster_id_from_wire, members_of, single_voter};
+use crate::types::{MemberNode, Payload, cluster_id_from_wire, members_of, pos_from_wire, single_voter};
 use prefixd_index::SnapshotAborted;
 use prefixd_net::tls::ClientTls;
 use prefixd_storage::{
@@ -123,7 +122,7 @@ pub struct DiskSummary {
     /// Position of the last log entry.
     pub last: Option<LogPos>,
     /// Last index known to be committed. Later entries may have been acknowledged as well.
-    pub committed: u64,
+    pub committed: Option<u64>,
     /// Entries of the index, with the whole log applied.
     pub entries: u64,
     /// Digest of the same state.
@@ -170,7 +169,8 @@ impl SurvivingDisk {
         let (identity, log) = dir.inspect(LogOptions::new)?;
         let (snapshots, damaged) = SnapshotStore::open(&dir.snapshots_path())?;
         log_set_aside(&damaged);
-        let loaded = load_snapshot(&identity, Some(&log), &snapshots, rand::random())?;
+        let hash_seed = rand::random();
+        let loaded = load_snapshot(&identity, Some(&log), &snapshots, hash_seed)?;
         loaded.check_complete(data_dir)?;
         let mut state = loaded.state;
         replay(&log, &mut state)?;
@@ -187,7 +187,7 @@ impl SurvivingDisk {
             cluster_id: self.identity.cluster_id,
             members: self.members.clone(),
             last: self.last_pos(),
-            committed: log.committed.map_or(0, |pos| pos.index),
+            committed: log.committed.map(|pos| pos.index),
             entries: self.state.index.totals().entries,
             digest: self.state.index.digest(),
         }
@@ -257,7 +257,7 @@ impl SurvivingDisk {
         }
         // The snapshot is complete, so this only releases its state in the index.
         self.state.index.abort_snapshot();
-        let manifest = snapshot_codec::manifest(cluster_id, &point, writer.records())?;
+        let manifest = snapshot_codec::manifest(cluster_id, &point, writer.record_count())?;
         snapshot_codec::publish(writer, manifest)?;
         Ok(snapshot_pos)
     }
@@ -307,6 +307,7 @@ pub(crate) async fn ask_members(
         let is_declared_lost = lost.contains(&member.name);
         let liveness = match statuses.ask(&addr).await {
             Ok(status) => {
+                // A node without a cluster sends an empty id.
                 let cluster_id = cluster_id_from_wire(&status.cluster_id).ok();
                 let found = DiskPosition { cluster_id, node_id: status.node_id, last: pos_from_wire(status.last) };
                 PeerLiveness::of_answer(own, member, found)
@@ -344,7 +345,7 @@ fn replay(log: &RedbLog, state: &mut AppliedState) -> Result<(), RecoverError> {
         }
         for stored in records {
             let pos = stored.pos;
-            match entry_codec::from_record(stored)?.payload {
+            match entry_codec::decode_record(stored)?.payload {
                 Payload::Blank => {}
                 Payload::Normal(proposal) => {
                     let stamped = entry_codec::decode_command(&proposal.0)

@@ -24,7 +24,7 @@ pub(super) struct SimLog {
 
 impl SimLog {
     fn entries(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
-        self.disk.read(start..end.max(start), max_bytes)?.into_iter().map(entry_codec::from_record).collect()
+        self.disk.read(start..end.max(start), max_bytes)?.into_iter().map(entry_codec::decode_record).collect()
     }
 }
 

@@ -34,7 +34,7 @@ use crate::write::timestamps::{Clocks, Timestamps};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use prefixd_index::Index;
-use prefixd_index::command::{Audit, ClusterMeta, Command};
+use prefixd_index::command::{ClusterMeta, Command};
 use rand::RngExt;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -130,7 +130,7 @@ pub(super) async fn start(world: &Arc<World>, process: &Process, cluster_id: u12
         timestamps: Timestamps::default(),
     });
     executor::spawn(task.run(node.clone()));
-    let limits = IngestLimits { batch_bytes: 1_000, queue_bytes: 1 << 20, timeout: PROPOSE_TIMEOUT, default_ack };
+    let limits = IngestLimits { batch_bytes: 1_000, max_pending_bytes: 1 << 20, timeout: PROPOSE_TIMEOUT, default_ack };
     let session = || executor::random(|rng| rng.random());
     let ingest_queues = IngestQueues::start(node.clone(), limits, session, &CancellationToken::new());
     assert!(node.ingest_queues.set(ingest_queues).is_ok());
@@ -170,7 +170,7 @@ impl Runtime for Node {
         *ORIGIN.get_or_init(Instant::now) + executor::elapsed()
     }
 
-    fn queued_reports_clock_us(&self) -> Option<u64> {
+    fn send_schedule_clock_us(&self) -> Option<u64> {
         (self.default_ack == DefaultAck::Queued).then(|| self.core.published.now_us())
     }
 
@@ -291,7 +291,7 @@ impl CommandSubmitter for Node {
         proposed.unwrap_or_else(|| Err(unavailable("not committed in time")))
     }
 
-    async fn applied(&self, index: u64, until: Instant) -> bool {
+    async fn wait_until_applied(&self, index: u64, until: Instant) -> bool {
         while self.core.published.applied_index() < index {
             if self.now() >= until {
                 return false;
@@ -427,9 +427,9 @@ async fn run_periodic_tasks(node: Arc<Node>) {
             while node.propose(Command::Sweep).await {}
         }
         if tick.is_multiple_of(11)
-            && let Some((index, digest)) = node.core.published.latest_digest()
+            && let Some(audit) = node.core.published.latest_digest()
         {
-            node.propose(Command::Audit(Audit { index, digest })).await;
+            node.propose(Command::Audit(audit)).await;
         }
     }
 }

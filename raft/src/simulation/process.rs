@@ -6,7 +6,7 @@ use crate::membership::bootstrap_decision::NodeIdentity;
 use crate::membership::bootstrap_loop::{BootstrapError, Bootstrapped, Bootstrapper};
 use crate::membership::bootstrap_state::BootstrapState;
 use crate::membership::initial_members::initialize_raft;
-use crate::membership::join_member::must_join;
+use crate::membership::join_member::must_become_voter;
 use crate::membership::peers::{PeerAnswer, PeerState};
 use crate::membership::raft_metrics::announced_members;
 use crate::simulation::bootstrap::{SimFiles, SimPeers};
@@ -210,7 +210,7 @@ impl Process {
         let _has_begun = node.raft().with_raft_state(|_| ()).await;
         let mut asks = bootstrapped.is_learner;
         loop {
-            asks |= must_join(&node.members(), self.id, bootstrapped.initial_members.is_some());
+            asks |= must_become_voter(&node.members(), self.id, bootstrapped.initial_members.is_some());
             if asks {
                 match bootstrapper.become_voter(bootstrapped.cluster_id, rng).await {
                     Ok(()) => asks = false,

@@ -6,7 +6,7 @@
 
 use crate::config::Limits;
 use crate::entry_codec;
-use crate::runtime::micros;
+use crate::runtime::{micros, panic_message};
 use crate::state::change_history::ChangeHistory;
 use crate::state::cluster_clock::ClusterClock;
 use crate::state::dropped_reports::{DropCause, Producer};
@@ -14,14 +14,13 @@ use crate::state::published::{MonotonicClock, Published, StateSummary};
 use crate::types::{Entry, Membership, Payload, Proposal, Reply, SnapshotMeta, log_pos};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use prefixd_index::command::Command;
+use prefixd_index::command::{Audit, Command};
 use prefixd_index::shares::{EntryWeights, TenantMemory};
 use prefixd_index::{
     Applied, BatchOutcome, EvictionCounts, Index, IndexStatus, Listing, ListingPage, SnapshotAborted, SnapshotInfo,
     SnapshotRecord, Totals,
 };
 use prefixd_storage::{CodecError, LogPos};
-use std::any::Any;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -37,8 +36,6 @@ const ENTRY_OVERHEAD_BYTES: u64 = 1_024;
 const MAX_COUNTED_TENANTS: usize = 10_000;
 /// The name under which all further tenants are counted. No valid tenant has it.
 const OTHER_TENANTS: &str = "";
-/// Number of recent digests that are kept for audits and operators.
-const MAX_DIGESTS: usize = 16_384;
 
 /// Point of the log at which a snapshot was begun, with the state's digest and sizes.
 #[derive(Clone, Debug)]
@@ -71,7 +68,7 @@ pub(crate) struct TimedSlice {
     pub(crate) records: Vec<SnapshotRecord>,
     pub(crate) done: bool,
     /// Longest time so far that this snapshot has blocked the thread.
-    pub(crate) longest_stop_us: u64,
+    pub(crate) longest_blocked_us: u64,
 }
 
 /// Error of a snapshot in progress.
@@ -175,19 +172,12 @@ pub(crate) struct ApplyHandle {
     pub(crate) instance: Arc<CancellationToken>,
 }
 
-pub(crate) fn panic_message(payload: &(dyn Any + Send)) -> &str {
-    match payload.downcast_ref::<String>() {
-        Some(message) => message.as_str(),
-        None => payload.downcast_ref::<&str>().copied().unwrap_or_default(),
-    }
-}
-
 fn thread_ended() -> io::Error {
     io::Error::other("the apply thread has ended")
 }
 
 impl ApplyHandle {
-    /// Starts the thread. `on_panic` is called if it panics.
+    /// Starts the thread. If it panics, `on_panic` is called with a message for the operator.
     pub(crate) fn start(
         state: AppliedState,
         limits: &Limits,
@@ -320,9 +310,9 @@ pub(crate) struct ApplyThread {
     snapshot_id: Option<u64>,
     last_snapshot_id: u64,
     /// Longest time for which the current snapshot has blocked this thread.
-    longest_stop_us: u64,
-    /// See [`Limits::second_index_bytes`].
-    second_index_bytes: u64,
+    longest_blocked_us: u64,
+    /// See [`Limits::max_kept_index_bytes`].
+    max_kept_index_bytes: u64,
     queue: mpsc::Receiver<Job>,
 }
 
@@ -335,8 +325,8 @@ impl ApplyThread {
             counters,
             snapshot_id: None,
             last_snapshot_id: 0,
-            longest_stop_us: 0,
-            second_index_bytes: limits.second_index_bytes(),
+            longest_blocked_us: 0,
+            max_kept_index_bytes: limits.max_kept_index_bytes(),
             queue,
         };
         thread.reset_history();
@@ -487,11 +477,7 @@ impl ApplyThread {
     }
 
     fn remember_digest(&self, log_index: u64) {
-        let mut digests = self.published.digests.lock();
-        if digests.len() == MAX_DIGESTS {
-            digests.pop_front();
-        }
-        digests.push_back((log_index, self.state.index.digest()));
+        self.published.push_digest(Audit { index: log_index, digest: self.state.index.digest() });
     }
 
     fn begin_snapshot(&mut self, preimage_limit: usize) -> SnapshotPoint {
@@ -501,7 +487,7 @@ impl ApplyThread {
         let info = self.state.index.begin_snapshot(preimage_limit.max(half_of_entries));
         self.last_snapshot_id += 1;
         self.snapshot_id = Some(self.last_snapshot_id);
-        self.longest_stop_us = self.published.mono_us().saturating_sub(began_us);
+        self.longest_blocked_us = self.published.mono_us().saturating_sub(began_us);
         SnapshotPoint {
             id: self.snapshot_id,
             at: self.state.applied,
@@ -520,10 +506,10 @@ impl ApplyThread {
         }
         let began_us = self.published.mono_us();
         let slice = self.state.index.snapshot_slice(max_entries);
-        self.longest_stop_us = self.longest_stop_us.max(self.published.mono_us().saturating_sub(began_us));
-        let longest_stop_us = self.longest_stop_us;
+        self.longest_blocked_us = self.longest_blocked_us.max(self.published.mono_us().saturating_sub(began_us));
+        let longest_blocked_us = self.longest_blocked_us;
         let slice = match slice {
-            Ok(slice) => Ok(TimedSlice { records: slice.records, done: slice.done, longest_stop_us }),
+            Ok(slice) => Ok(TimedSlice { records: slice.records, done: slice.done, longest_blocked_us }),
             Err(SnapshotAborted::TooManyChanges { .. }) => Err(SliceError::TooManyChanges),
             Err(SnapshotAborted::NotStarted) => Err(SliceError::Aborted),
         };
@@ -540,7 +526,7 @@ impl ApplyThread {
     }
 
     fn has_room_for_second_index(&self) -> bool {
-        self.state.index.view().status().bytes <= self.second_index_bytes
+        self.state.index.view().status().bytes <= self.max_kept_index_bytes
     }
 
     /// Frees the index before another one is loaded. Lookups find no entries in the meantime.
@@ -621,6 +607,7 @@ mod tests {
     #[tokio::test]
     async fn a_large_index_is_freed_before_a_snapshot_is_loaded() {
         for (memory_bytes, expected_entries) in [(1 << 30, 1), (1_000, 0)] {
+            let is_state_kept = expected_entries > 0;
             let mut state = AppliedState::empty(7);
             let probe =
                 Probe { replica: "r".into(), model: "m".into(), scheme: "s".into(), hash: vec![1], present: true };
@@ -630,7 +617,7 @@ mod tests {
             let error = handle.install(|| Err(io::Error::other("damaged"))).await.expect_err("the load fails");
             assert_eq!(error.to_string(), "damaged");
             assert_eq!(handle.published.view.load().status().totals.entries, expected_entries);
-            assert_eq!(handle.begin_snapshot(1).await.is_ok(), expected_entries > 0, "a lost state has no snapshot");
+            assert_eq!(handle.begin_snapshot(1).await.is_ok(), is_state_kept, "a lost state has no snapshot");
         }
     }
 

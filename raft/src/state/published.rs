@@ -8,12 +8,15 @@ use crate::state::tenant_costs::TenantCosts;
 use crate::types::Membership;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use prefixd_index::command::ClusterMeta;
+use prefixd_index::command::{Audit, ClusterMeta};
 use prefixd_index::{EvictionCounts, Totals, View};
 use prefixd_storage::LogPos;
 use std::collections::VecDeque;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
+
+/// Number of recent digests that are kept for audits and operators.
+const MAX_DIGESTS: usize = 16_384;
 
 /// State and counters for status and metrics, published after each job. The counters start with the process.
 #[derive(Clone, Debug, Default)]
@@ -42,7 +45,7 @@ pub(crate) struct StateSummary {
     pub(crate) duplicate_batches: u64,
     /// Updates that were ignored because their tenant has too many replicas.
     pub(crate) refused_updates: u64,
-    /// Engine reports that were skipped because a later report or registration was already applied.
+    /// Engine deltas that were skipped because a later delta or registration was already applied.
     pub(crate) stale_reports: u64,
     pub(crate) evictions: EvictionCounts,
 }
@@ -59,12 +62,12 @@ pub(crate) struct Published {
     pub(super) applied: watch::Sender<u64>,
     pub(super) summary: Mutex<StateSummary>,
     /// Recent log indexes in ascending order, each with the digest of the state after it.
-    pub(super) digests: Mutex<VecDeque<(u64, u128)>>,
+    pub(super) digests: Mutex<VecDeque<Audit>>,
     pub(crate) changes: ChangeHistory,
     pub(crate) costs: Mutex<TenantCosts>,
     pub(crate) dropped_reports: Mutex<DroppedReports>,
     /// True while this node leads. All nodes evict the same entries, so only the leader counts them.
-    pub(crate) counts_evictions: AtomicBool,
+    pub(super) counts_evictions: AtomicBool,
 }
 
 impl Published {
@@ -79,7 +82,7 @@ impl Published {
     }
 
     /// Watches the applied log index.
-    pub(crate) fn applied(&self) -> watch::Receiver<u64> {
+    pub(crate) fn watch_applied(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
     }
 
@@ -92,16 +95,29 @@ impl Published {
         self.summary.lock().clone()
     }
 
+    /// Sets whether evictions are added to [`StateSummary::evictions`].
+    pub(crate) fn set_counts_evictions(&self, counts_evictions: bool) {
+        self.counts_evictions.store(counts_evictions, Ordering::Relaxed);
+    }
+
+    /// Adds the digest of the next log index, and keeps the latest [`MAX_DIGESTS`].
+    pub(super) fn push_digest(&self, audit: Audit) {
+        let mut digests = self.digests.lock();
+        if digests.len() == MAX_DIGESTS {
+            digests.pop_front();
+        }
+        digests.push_back(audit);
+    }
+
     /// Latest log index with its digest.
-    pub(crate) fn latest_digest(&self) -> Option<(u64, u128)> {
+    pub(crate) fn latest_digest(&self) -> Option<Audit> {
         self.digests.lock().back().copied()
     }
 
     /// Digest after a log index was applied, if it is still kept.
     pub(crate) fn digest_at(&self, index: u64) -> Option<u128> {
         let digests = self.digests.lock();
-        let position = digests.binary_search_by_key(&index, |(at, _)| *at).ok()?;
-        let (_, digest) = digests[position];
-        Some(digest)
+        let position = digests.binary_search_by_key(&index, |audit| audit.index).ok()?;
+        Some(digests[position].digest)
     }
 }

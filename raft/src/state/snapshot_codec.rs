@@ -5,6 +5,7 @@
 //! An invalid generation is *set aside*: it is renamed, so that it is no longer loaded or sent.
 
 use crate::entry_codec;
+use crate::runtime::blocking;
 use crate::state::apply_thread::SnapshotPoint;
 use crate::transport::limits::transfer_time;
 use crate::types::{SnapshotMeta, StoredMembership, log_id};
@@ -45,10 +46,6 @@ enum Mismatch {
     Records { found: u64, expected: u64 },
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("a blocking call failed: {0}")]
-struct BlockingCallFailed(#[source] tokio::task::JoinError);
-
 /// Wraps any failure to read, write or verify a snapshot, because openraft's storage traits require an [`io::Error`].
 fn invalid_data(error: impl Into<BoxError>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
@@ -75,17 +72,17 @@ impl SnapshotFile {
     }
 
     /// Streams the whole snapshot in chunks. A blocking thread reads a few chunks ahead. If the snapshot is
-    /// damaged and its `store` is given, it is set aside, so that the next request gets another snapshot.
+    /// damaged, it is set aside in `store`, so that the next request gets another snapshot.
     pub(crate) fn chunks(
         &self,
         head: wire::SnapshotHead,
-        store: Option<Arc<SnapshotStore>>,
+        store: Arc<SnapshotStore>,
     ) -> impl Stream<Item = wire::SnapshotChunk> + use<> {
         let (sender, receiver) = mpsc::channel(CHUNKS_AHEAD);
         let generation = self.0.clone();
         tokio::task::spawn_blocking(move || {
             if let Err(error) = send_chunks(&generation, head, &sender) {
-                handle_unreadable(store.as_deref(), &generation, &error);
+                handle_unreadable(&store, &generation, &error);
             }
         });
         ReceiverStream::new(receiver)
@@ -134,10 +131,9 @@ fn send_chunks(
 
 /// Handles a snapshot that became unreadable while it was sent. The stream then has fewer records than the manifest
 /// says, so the receiver refuses it.
-fn handle_unreadable(store: Option<&SnapshotStore>, generation: &Arc<Generation>, error: &SnapshotError) {
+fn handle_unreadable(store: &SnapshotStore, generation: &Arc<Generation>, error: &SnapshotError) {
     tracing::error!(%error, "snapshot became unreadable while it was sent");
     if error.is_damage()
-        && let Some(store) = store
         && let Err(error) = set_aside(store, generation, &error.to_string())
     {
         tracing::error!(%error, "could not set the unreadable snapshot aside");
@@ -243,7 +239,7 @@ pub(crate) fn manifest(cluster_id: u128, point: &SnapshotPoint, record_count: u6
         membership,
         records: record_count,
         digest: point.digest,
-        taken_at_us: point.time_us,
+        time_us: point.time_us,
     })
 }
 
@@ -281,13 +277,6 @@ fn put_all(mut writer: SnapshotWriter, records: &[bytes::Bytes]) -> io::Result<S
         writer.put(record).map_err(invalid_data)?;
     }
     Ok(writer)
-}
-
-/// Runs a blocking function outside of the async threads.
-pub(crate) async fn blocking<T: Send + 'static>(
-    call: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    tokio::task::spawn_blocking(call).await.map_err(|error| io::Error::other(BlockingCallFailed(error)))?
 }
 
 #[cfg(test)]

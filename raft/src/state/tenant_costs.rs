@@ -13,7 +13,7 @@ const ASSUMED_US_PER_BLOCK: f64 = 2.0;
 const DECAY_US: f64 = 1e6;
 /// Smallest factor of one decay. The sums must not reach 0 during a long pause, or their ratios would be lost.
 const MIN_DECAY_FACTOR: f64 = 1e-3;
-/// Time after its last report for which a tenant counts as active, in microseconds.
+/// Time after its last delta for which a tenant counts as active, in microseconds.
 const ACTIVE_US: u64 = 60_000_000;
 /// Interval at which inactive tenants are removed, in microseconds.
 const PRUNE_INTERVAL_US: u64 = ACTIVE_US / 8;
@@ -120,8 +120,8 @@ pub(crate) fn cost_in_blocks(delta: &Delta) -> u64 {
     let blocks = match delta {
         Delta::Update(update) => update.blocks(),
         Delta::Event(_) => 0,
-        Delta::Engine(report) => {
-            report.update.blocks() + report.removed.iter().map(|removed| removed.hashes.len()).sum::<usize>()
+        Delta::Engine(engine) => {
+            engine.update.blocks() + engine.removed.iter().map(|removed| removed.hashes.len()).sum::<usize>()
         }
     };
     DELTA_OVERHEAD_BLOCKS + blocks as u64

@@ -7,7 +7,7 @@
 //!
 //! The history is also stored on disk, because a copy is most often restored while all nodes are stopped.
 
-use crate::types::{RaftTypes, log_pos};
+use crate::types::{RaftTypes, log_pos, pos_from_wire, pos_to_wire};
 use openraft::{RaftMetrics, ServerState};
 use parking_lot::Mutex;
 use prefixd_proto::node as wire;
@@ -142,14 +142,6 @@ impl DiskHistory {
 /// Returns the record of a disk. A new record has no start, vote or entry, so any started disk passes its check.
 fn record_of(records: &mut BTreeMap<u64, PeerDisk>, node_id: u64) -> &mut PeerDisk {
     records.entry(node_id).or_insert(PeerDisk { node_id, ..Default::default() })
-}
-
-pub(crate) fn pos_from_wire(pos: Option<wire::LogPos>) -> Option<LogPos> {
-    pos.map(|pos| LogPos { term: pos.term, index: pos.index })
-}
-
-pub(crate) fn pos_to_wire(pos: Option<LogPos>) -> Option<wire::LogPos> {
-    pos.map(|pos| wire::LogPos { term: pos.term, index: pos.index })
 }
 
 impl DiskState {

@@ -51,6 +51,13 @@ struct OwnDisk {
     disk: DiskState,
 }
 
+/// Whether a peer has recently answered this node.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Contact {
+    Answering,
+    NotAnswering,
+}
+
 /// A remembered status.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerSample {
@@ -129,6 +136,11 @@ impl PeerStatuses {
     /// The remembered status of the peer at an address, if it is recent.
     pub(crate) fn recent(&self, addr: &str) -> Option<PeerSample> {
         self.latest.lock().get(addr).filter(|sample| sample.received_at.elapsed() <= MAX_RECENT_AGE).cloned()
+    }
+
+    /// Returns whether the peer at an address has a [recent](Self::recent) status.
+    pub(crate) fn contact(&self, addr: &str) -> Contact {
+        if self.recent(addr).is_some() { Contact::Answering } else { Contact::NotAnswering }
     }
 
     /// True if nothing listens at the address of a peer, or a firewall rejects the connections.

@@ -1,6 +1,7 @@
 //! Distinguishes a cut link from a stopped peer. A *sign* that a peer is running is its status request to this node, or
 //! its answer to another peer. If the signs continue while the peer doesn't answer this node, the link is cut.
 
+use crate::transport::peer_statuses::Contact;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,14 +27,14 @@ struct Signs {
 }
 
 impl RunningPeers {
-    /// Records a sign that a known peer runs. `is_answering` is true if the peer has recently answered this node.
-    pub(crate) fn record(&self, name: &str, is_answering: bool, now: Instant) {
+    /// Records a sign that a known peer runs.
+    pub(crate) fn record(&self, name: &str, contact: Contact, now: Instant) {
         let mut peers = self.0.lock();
         // A gap ends a series, so that a restarted peer gets the full time to reconnect.
         peers.retain(|_, signs| now.saturating_duration_since(signs.last) <= MAX_GAP);
         let signs = peers.entry(name.to_owned()).or_insert(Signs { first: now, last: now, last_answering: None });
         signs.last = now;
-        if is_answering {
+        if contact == Contact::Answering {
             signs.last_answering = Some(now);
         }
     }
@@ -62,13 +63,14 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let peers = RunningPeers::default();
         for second in 0..=10 {
-            peers.record("healthy", true, at(second));
-            peers.record("cut off", second < 3, at(second));
+            peers.record("healthy", Contact::Answering, at(second));
+            let contact = if second < 3 { Contact::Answering } else { Contact::NotAnswering };
+            peers.record("cut off", contact, at(second));
             if second < 6 {
-                peers.record("stopped", false, at(second));
+                peers.record("stopped", Contact::NotAnswering, at(second));
             }
             if !(2..8).contains(&second) {
-                peers.record("restarted", false, at(second));
+                peers.record("restarted", Contact::NotAnswering, at(second));
             }
         }
         assert_eq!(peers.not_answering(at(10)), ["cut off"]);

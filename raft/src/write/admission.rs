@@ -13,7 +13,7 @@ impl Dispatcher {
     pub(crate) fn check_local(&self) -> Result<(), SubmitError> {
         self.check_local_disk()?;
         match self.refusal() {
-            Some(refusal) => Err(Unavailable::Refused(refusal).into()),
+            Some(refusal) => Err(Unavailable::RefusingWrites(refusal).into()),
             None => Ok(()),
         }
     }
@@ -41,7 +41,7 @@ impl Dispatcher {
             return Ok(());
         }
         // Without Raft there are no voters to count, and the proposal itself fails.
-        let Some((_, raft)) = context.raft() else { return Ok(()) };
+        let Some(raft) = context.raft() else { return Ok(()) };
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -67,7 +67,7 @@ impl Dispatcher {
     /// and a repetition needs no log entry.
     async fn repeats_current_policies(&self, command: &Command) -> bool {
         let Command::SetPolicy(policies) = command else { return false };
-        let Some((_, raft)) = self.context.raft() else { return false };
+        let Some(raft) = self.context.raft() else { return false };
         let is_current = || self.context.state.published.view.load().policies() == *policies;
         if !is_current() {
             return false;

@@ -3,6 +3,7 @@
 //! simulation has its own implementations.
 
 use crate::config::DefaultAck;
+use crate::consensus::instance::RunningRaft;
 use crate::context::Context;
 use crate::entry_codec;
 use crate::runtime::{Runtime, wall_us};
@@ -85,7 +86,7 @@ impl Dispatcher {
             while refusals.changed().await.is_ok() {
                 let refusal = *refusals.borrow_and_update();
                 if let Some(refusal) = refusal {
-                    return Unavailable::Refused(refusal).into();
+                    return Unavailable::RefusingWrites(refusal).into();
                 }
             }
             std::future::pending().await
@@ -94,7 +95,8 @@ impl Dispatcher {
 }
 
 impl Runtime for Dispatcher {
-    fn queued_reports_clock_us(&self) -> Option<u64> {
+    fn send_schedule_clock_us(&self) -> Option<u64> {
+        // Only queued reports can wait to be sent together with those of other nodes, which needs a common clock.
         // Cluster time lags by the delay with which a node applies entries, so the wall clocks agree better.
         (self.context.config.default_ack == DefaultAck::Queued).then(wall_us)
     }
@@ -103,7 +105,7 @@ impl Runtime for Dispatcher {
 impl RaftWriter for Dispatcher {
     async fn write(&self, proposal: Proposal) -> ProposeResult {
         match self.context.raft() {
-            Some((_, raft)) => proposer::write(&raft, proposal).await,
+            Some(raft) => proposer::write(&raft, proposal).await,
             None => Err(ProposeError::NotLeader(None)),
         }
     }
@@ -115,7 +117,7 @@ impl RaftWriter for Dispatcher {
 
 impl CommandSubmitter for Dispatcher {
     async fn submit_once(&self, command: Command, bytes: usize, deadline: Instant) -> ProposeResult {
-        let Some((me, raft)) = self.context.raft() else {
+        let Some(RunningRaft { me, raft }) = self.context.running_raft() else {
             return Err(Unavailable::NotReplicating { status: self.context.no_raft_reason() }.into());
         };
         let leader = current_leader(raft.metrics(), deadline).await.ok_or(ProposeError::NotLeader(None))?;
@@ -133,15 +135,15 @@ impl CommandSubmitter for Dispatcher {
         }
     }
 
-    async fn applied(&self, index: u64, deadline: Instant) -> bool {
-        let mut applied = self.context.state.published.applied();
+    async fn wait_until_applied(&self, index: u64, deadline: Instant) -> bool {
+        let mut applied = self.context.state.published.watch_applied();
         let reached = tokio::time::timeout_at(deadline, applied.wait_for(|at| *at >= index)).await;
         matches!(reached, Ok(Ok(_)))
     }
 
     fn next_leader(&self) -> impl Future<Output = ()> + Send {
         // The leader is read before the first poll, so that a change until then counts too.
-        let metrics = self.context.raft().map(|(_, raft)| raft.server_metrics());
+        let metrics = self.context.raft().map(|raft| raft.server_metrics());
         let leader = metrics.as_ref().and_then(|metrics| metrics.borrow_watched().current_leader);
         async move {
             if let Some(metrics) = metrics
@@ -157,7 +159,9 @@ impl CommandSubmitter for Dispatcher {
 
 impl LeaderForwarder for Dispatcher {
     async fn forward(&self, leader: u64, command: Command, deadline: Instant) -> ProposeResult {
-        let Some((me, raft)) = self.context.raft() else { return Err(ProposeError::NotLeader(None)) };
+        let Some(RunningRaft { me, raft }) = self.context.running_raft() else {
+            return Err(ProposeError::NotLeader(None));
+        };
         let addr = self.context.addr_of(&raft.metrics().borrow_watched(), leader);
         let addr = addr.ok_or(ProposeError::NotLeader(None))?;
         let leader_changed = another_leader(raft.server_metrics(), Some(leader));
@@ -199,6 +203,7 @@ fn result_from_wire(response: wire::ForwardResponse) -> ProposeResult {
         Outcome::QueueFull => Err(QueueFull::FromLeader(response.reason).into()),
         Outcome::Unavailable => Err(Unavailable::FromLeader(response.reason).into()),
         Outcome::NoDiskSpace => Err(NoDiskSpace::FromLeader(response.reason).into()),
+        // `Refused` is the wire name of a permanent rejection.
         Outcome::Refused => Err(Rejected::FromLeader(response.reason).into()),
     }
 }

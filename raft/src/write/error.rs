@@ -62,8 +62,9 @@ pub enum QueueFull {
 pub enum Unavailable {
     #[error("this node is stopping")]
     Stopping,
+    /// This node refuses all writes for now. Unlike a [`Rejected`] submission, this one may succeed later.
     #[error(transparent)]
-    Refused(Refusal),
+    RefusingWrites(Refusal),
     /// This node was removed, has no Raft instance, or has lost its disk. The text is that of the node's status.
     #[error("{status}")]
     NotReplicating { status: String },

@@ -1,6 +1,6 @@
 //! Shares the log and the apply thread between tenants.
 //!
-//! The log is applied in order, so a report waits for everything before it. While several tenants report, each tenant
+//! The log is applied in order, so a delta waits for everything before it. While several tenants report, each tenant
 //! therefore has a *window*: a limit on the estimated time to apply its deltas in flight. The window grows with the
 //! time that a commit takes. Further deltas wait in the tenant's *lane*, in order, and leave it for the ingest queues
 //! in groups called *parts*. A tenant that is alone has no limit.
@@ -90,8 +90,8 @@ struct Lane {
     parts_in_flight: usize,
     /// Estimated time to apply the parts in flight.
     in_flight_us: f64,
-    /// Duration of the last commit. A new lane starts at 0, and so with the smallest window.
-    commit_us: f64,
+    /// Duration of the last commit; `None` until the first part has finished.
+    commit_us: Option<f64>,
 }
 
 impl Lane {
@@ -120,9 +120,10 @@ impl Lane {
     /// Divides the time of a commit among the waiting lanes, and then among the nodes that receive the tenant's
     /// reports. `own_share` is the fraction that this node receives.
     fn window_us(&self, waiting_lanes: usize, own_share: f64) -> f64 {
+        let Some(commit_us) = self.commit_us else { return MIN_WINDOW_US };
         // One more window is reserved for the tenants that have no waiting deltas.
         let windows = waiting_lanes.max(MIN_WAITING_LANES) + 1;
-        (self.commit_us * own_share.max(MIN_OWN_SHARE) / windows as f64).clamp(MIN_WINDOW_US, MAX_WINDOW_US)
+        (commit_us * own_share.max(MIN_OWN_SHARE) / windows as f64).clamp(MIN_WINDOW_US, MAX_WINDOW_US)
     }
 
     /// Takes as many deltas as fit into the window, and at least one if nothing is in flight.
@@ -295,7 +296,7 @@ impl FairShare {
         let Some(lane) = lanes.get_mut(&part.tenant) else { return };
         lane.in_flight_us -= part.cost_us;
         lane.parts_in_flight -= 1;
-        lane.commit_us = self.published.mono_us().saturating_sub(part.began_us) as f64;
+        lane.commit_us = Some(self.published.mono_us().saturating_sub(part.began_us) as f64);
         if has_failed {
             // The waiting deltas get the same error now. Otherwise their parts would time out one after the other.
             let rest = lane.take_all();
@@ -316,7 +317,7 @@ async fn highest_index(results: Vec<impl Future<Output = SubmitResult>>) -> Subm
 }
 
 /// Splits a large update into consecutive updates, of which the last has the stats. A chain stays whole, and so does
-/// the report of an engine.
+/// the delta of an engine.
 fn split_if_large(delta: Delta) -> Vec<Delta> {
     let is_large = cost_in_blocks(&delta) > MAX_UNSPLIT_BLOCKS;
     let mut template = match delta {

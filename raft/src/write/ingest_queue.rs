@@ -29,7 +29,7 @@ const QUEUES: usize = 64;
 const QUEUE_SUBMISSIONS: usize = 8_192;
 /// Slots of a queue that are reserved for callers that wait.
 const RESERVED_SUBMISSIONS: usize = QUEUE_SUBMISSIONS / 2;
-/// Early acknowledgments stop once the queues hold `queue_bytes / EARLY_ACK_BYTES_DIVISOR`.
+/// Early acknowledgments stop once the queues hold `max_pending_bytes / EARLY_ACK_BYTES_DIVISOR`.
 const EARLY_ACK_BYTES_DIVISOR: usize = 4;
 /// Estimated size of a delta without its hashes.
 const DELTA_OVERHEAD_BYTES: usize = 64;
@@ -96,7 +96,7 @@ struct Shared {
     /// Size of the deltas that wait for their commit, whether queued or in flight.
     pending_bytes: AtomicUsize,
     /// Submissions that have no outcome yet.
-    unanswered: watch::Sender<usize>,
+    unfinished: watch::Sender<usize>,
     early_acks: EarlyAcks,
 }
 
@@ -106,7 +106,7 @@ pub(crate) struct IngestLimits {
     /// Target size of a batch.
     pub(crate) batch_bytes: usize,
     /// Maximum size of the deltas that wait or are in flight, in all queues together.
-    pub(crate) queue_bytes: usize,
+    pub(crate) max_pending_bytes: usize,
     /// Time limit for a batch to be committed and applied on this node.
     pub(crate) timeout: Duration,
     pub(crate) default_ack: DefaultAck,
@@ -124,7 +124,7 @@ impl IngestQueues {
             limits,
             started_at: submitter.now(),
             pending_bytes: AtomicUsize::new(0),
-            unanswered: watch::Sender::new(0),
+            unfinished: watch::Sender::new(0),
             early_acks: EarlyAcks::default(),
         });
         let mut queues = Vec::with_capacity(QUEUES);
@@ -158,11 +158,11 @@ impl IngestQueues {
         &self.shared.early_acks
     }
 
-    /// Waits until all submissions so far have an outcome.
+    /// Waits until every submission has an outcome, including those that arrive meanwhile.
     pub(crate) async fn drained(&self) {
         // Can't fail: `self` holds the sender.
-        let mut unanswered = self.shared.unanswered.subscribe();
-        _ = unanswered.wait_for(|unanswered| *unanswered == 0).await;
+        let mut unfinished = self.shared.unfinished.subscribe();
+        _ = unfinished.wait_for(|unfinished| *unfinished == 0).await;
     }
 
     /// Sends the acknowledged writes at once, and waits until those up to `ack` are applied or given up.
@@ -200,7 +200,8 @@ impl IngestQueues {
         let is_one_replica = deltas.iter().all(|delta| delta.names() == first.names());
         let bytes: usize = deltas.iter().map(estimated_bytes).sum();
         // Early acknowledgments leave room for the callers that wait.
-        let has_free_bytes = self.pending_bytes() + bytes <= self.shared.limits.queue_bytes / EARLY_ACK_BYTES_DIVISOR;
+        let max_bytes = self.shared.limits.max_pending_bytes / EARLY_ACK_BYTES_DIVISOR;
+        let has_free_bytes = self.pending_bytes() + bytes <= max_bytes;
         let has_free_slots = self.queues[queue].submissions.capacity() > RESERVED_SUBMISSIONS;
         if !is_one_replica || !has_free_bytes || !has_free_slots {
             return Err(deltas);
@@ -214,7 +215,7 @@ impl IngestQueues {
         // An acknowledged write is never withdrawn.
         withdrawal.disarm();
         self.shared.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.shared.unanswered.send_modify(|unanswered| *unanswered += 1);
+        self.shared.unfinished.send_modify(|unfinished| *unfinished += 1);
         permit.send(Submission { deltas, bytes, caller: Caller::Acknowledged(write) });
         Ok(ack)
     }
@@ -223,8 +224,8 @@ impl IngestQueues {
     fn enqueue(&self, deltas: Vec<PendingDelta>) -> Result<Vec<oneshot::Receiver<SubmitResult>>, SubmitError> {
         let by_queue = group_by_queue(deltas);
         let total_bytes: usize = by_queue.values().map(|group| group.bytes).sum();
-        let Shared { limits, pending_bytes, unanswered, .. } = &*self.shared;
-        let limit = limits.queue_bytes;
+        let Shared { limits, pending_bytes, unfinished, .. } = &*self.shared;
+        let limit = limits.max_pending_bytes;
         if total_bytes > limit {
             return Err(Rejected::TooLarge { bytes: total_bytes, limit }.into());
         }
@@ -233,11 +234,12 @@ impl IngestQueues {
             let permit = self.queues[*queue].submissions.try_reserve();
             permits.push(permit.map_err(|_| QueueFull::LocalSubmissions)?);
         }
-        if pending_bytes.fetch_add(total_bytes, Ordering::Relaxed).saturating_add(total_bytes) > limit {
+        let bytes_before = pending_bytes.fetch_add(total_bytes, Ordering::Relaxed);
+        if bytes_before.saturating_add(total_bytes) > limit {
             pending_bytes.fetch_sub(total_bytes, Ordering::Relaxed);
             return Err(QueueFull::LocalBytes.into());
         }
-        unanswered.send_modify(|unanswered| *unanswered += permits.len());
+        unfinished.send_modify(|unfinished| *unfinished += permits.len());
         let mut outcomes = Vec::with_capacity(permits.len());
         for ((queue, SizedDeltas { deltas, bytes }), permit) in by_queue.into_iter().zip(permits) {
             let (reply, outcome) = oneshot::channel();
@@ -273,7 +275,7 @@ pub(super) fn estimated_bytes(delta: &Delta) -> usize {
         Delta::Event(event) => {
             DELTA_OVERHEAD_BYTES + event.replica.len() + event.tenant.len() + event.model.len() + EVENT_BYTES
         }
-        Delta::Engine(report) => DELTA_OVERHEAD_BYTES + report.estimated_bytes(),
+        Delta::Engine(delta) => DELTA_OVERHEAD_BYTES + delta.estimated_bytes(),
     }
 }
 
@@ -356,7 +358,7 @@ impl<C: CommandSubmitter> QueueTask<C> {
     /// queue. All queues send at the same times, so that their batches can share a log entry.
     async fn wait_until_due(&self, accepted_at: Instant) {
         let age = self.submitter.now().saturating_duration_since(accepted_at);
-        let clock_when_accepted = match self.submitter.queued_reports_clock_us() {
+        let clock_when_accepted = match self.submitter.send_schedule_clock_us() {
             Some(now_us) => Duration::from_micros(now_us).saturating_sub(age),
             // Without a clock that the nodes share, align the queues of this node with each other.
             None => accepted_at.saturating_duration_since(self.shared.started_at),
@@ -441,17 +443,17 @@ impl<C: CommandSubmitter> QueueTask<C> {
         let shared = self.shared.clone();
         self.submitter.spawn(async move {
             if let Ok(index) = outcome
-                && !submitter.applied(index, deadline).await
+                && !submitter.wait_until_applied(index, deadline).await
             {
                 outcome = Err(Unavailable::NotApplied.into());
             }
-            let answered = replies.len() + acknowledged.len();
+            let finished = replies.len() + acknowledged.len();
             shared.early_acks.settle(acknowledged);
             for reply in replies {
                 // The caller may have stopped waiting.
                 _ = reply.send(outcome.clone());
             }
-            shared.unanswered.send_modify(|unanswered| *unanswered -= answered);
+            shared.unfinished.send_modify(|unfinished| *unfinished -= finished);
         });
     }
 }

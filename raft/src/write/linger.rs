@@ -1,5 +1,5 @@
-//! Delays reports briefly so that they share a log entry, which costs much more than a report (see "What a log entry
-//! costs" in docs/index/storage.md). Two kinds of reports are delayed:
+//! Delays deltas briefly so that they share a log entry, which costs much more than a delta (see "What a log entry
+//! costs" in docs/index/storage.md). The deltas of two kinds of reports are delayed:
 //!
 //! - *Engine reports* come from registered engines, which all report at about the same times.
 //! - *Queued reports* were acknowledged before their commit. All nodes send them at the start of each
@@ -40,25 +40,25 @@ pub(crate) fn time_in_interval(clock: Duration) -> Duration {
 
 /// Returns the time until the end of a window; `None` outside of it, or if this node queues no reports.
 pub(crate) fn rest_of_window(runtime: &impl Runtime, window: Duration) -> Option<Duration> {
-    let clock = Duration::from_micros(runtime.queued_reports_clock_us()?);
+    let clock = Duration::from_micros(runtime.send_schedule_clock_us()?);
     let open_for = time_in_interval(clock + CLOCK_TOLERANCE);
     (window + CLOCK_TOLERANCE).checked_sub(open_for)
 }
 
-/// True if `batches` contain at least one engine report, and nothing else.
+/// True if `batches` contain the delta of at least one engine report, and no other kind of delta.
 pub(crate) fn are_engine_reports(batches: &[Batch]) -> bool {
     let mut deltas = batches.iter().flat_map(|batch| &batch.deltas).peekable();
     deltas.peek().is_some() && deltas.all(|delta| matches!(delta, Delta::Engine(_)))
 }
 
-/// Returns the ids of the replicas whose engines have a report in a command.
+/// Returns the ids of the replicas that have a [`Delta::Engine`] in a command.
 pub(crate) fn reporting_replicas(command: &Command) -> impl Iterator<Item = &str> {
     let batches = match command {
         Command::Deltas(batches) => batches.as_slice(),
         _ => &[],
     };
     batches.iter().flat_map(|batch| &batch.deltas).filter_map(|delta| match delta {
-        Delta::Engine(report) => Some(report.update.replica.as_str()),
+        Delta::Engine(delta) => Some(delta.update.replica.as_str()),
         Delta::Update(_) | Delta::Event(_) => None,
     })
 }

@@ -35,7 +35,7 @@ impl WritePath {
         let config = &context.config;
         let limits = IngestLimits {
             batch_bytes: config.limits.entry_bytes,
-            queue_bytes: config.limits.queue_bytes,
+            max_pending_bytes: config.limits.queue_bytes,
             timeout: config.timing.propose_timeout,
             default_ack: config.default_ack,
         };
@@ -45,7 +45,7 @@ impl WritePath {
         let ingest_queues = IngestQueues::start(dispatcher.clone(), limits, rand::random, &stopped);
         Self {
             dispatcher,
-            ingest: FairShare::new(ingest_queues, published, limits.queue_bytes),
+            ingest: FairShare::new(ingest_queues, published, limits.max_pending_bytes),
             acknowledging_early: RwLock::default(),
         }
     }
@@ -122,7 +122,7 @@ impl WritePath {
         // If the command can't be encoded, the attempt to submit it reports the error.
         let bytes = entry_codec::encode_forward(&command).map_or(0, |encoded| encoded.len());
         let committed = submit_with_retry(&*self.dispatcher, || command.clone(), bytes, deadline).await?;
-        if !self.dispatcher.applied(committed.index, deadline).await {
+        if !self.dispatcher.wait_until_applied(committed.index, deadline).await {
             return Err(Unavailable::NotApplied.into());
         }
         Ok(committed)
@@ -139,16 +139,16 @@ impl WritePath {
                 tracing::debug!(?error, "background command not committed");
                 None
             }
-            Err(_) => None,
+            Err(_elapsed) => None,
         }
     }
 
     /// Bytes of the deltas that wait or are in flight.
-    pub(crate) fn queue_bytes(&self) -> usize {
+    pub(crate) fn pending_bytes(&self) -> usize {
         self.ingest.pending_bytes()
     }
 
-    /// Waits until each submission so far has its result.
+    /// Waits until every submission has an outcome.
     pub(crate) async fn drained(&self) {
         self.ingest.drained().await;
     }

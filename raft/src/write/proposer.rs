@@ -35,8 +35,8 @@ use tokio::time::Instant;
 const QUEUE_COMMANDS: usize = 4_096;
 /// Maximum number of log entries that are proposed but not applied.
 const MAX_IN_FLIGHT: usize = 4;
-/// An entry of at least `target_bytes / LARGE_ENTRY_DIVISOR` is large, and is no longer delayed.
-const LARGE_ENTRY_DIVISOR: usize = 4;
+/// An entry is no longer delayed once it has `target_bytes / DELAY_LIMIT_DIVISOR` bytes.
+const DELAY_LIMIT_DIVISOR: usize = 4;
 /// Upper bounds of the buckets of the latency histogram, in seconds.
 const LATENCY_BUCKETS: &[f64] = &[0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
@@ -44,15 +44,15 @@ const LATENCY_BUCKETS: &[f64] = &[0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 
 struct Request {
     command: Command,
     bytes: usize,
-    reply: oneshot::Sender<ProposeResult>,
+    outcome_tx: oneshot::Sender<ProposeResult>,
 }
 
 /// Parts of the node that the task needs.
 pub(crate) trait RaftWriter: Runtime {
     /// Commits a log entry, and waits until it is applied here.
     fn write(&self, proposal: Proposal) -> impl Future<Output = ProposeResult> + Send;
-    /// Returns the timestamp for a command proposed now. After an election this first reads the clocks of the other
-    /// voters.
+    /// Returns the timestamp for a command proposed now, in microseconds of cluster time. After an election this first
+    /// reads the clocks of the other voters.
     fn timestamp(&self) -> impl Future<Output = u64> + Send;
 }
 
@@ -98,15 +98,15 @@ impl Proposer {
             self.unanswered_bytes.fetch_sub(bytes, Ordering::Relaxed);
             return Err(QueueFull::ProposerBytes.into());
         }
-        let (reply, reply_rx) = oneshot::channel();
-        if let Err(error) = self.queue.try_send(Request { command, bytes, reply }) {
+        let (outcome_tx, outcome_rx) = oneshot::channel();
+        if let Err(error) = self.queue.try_send(Request { command, bytes, outcome_tx }) {
             self.unanswered_bytes.fetch_sub(bytes, Ordering::Relaxed);
             return Err(match error {
                 TrySendError::Full(_) => QueueFull::ProposerCommands.into(),
                 TrySendError::Closed(_) => Unavailable::Stopping.into(),
             });
         }
-        reply_rx.await.unwrap_or_else(|_| Err(Unavailable::Stopping.into()))
+        outcome_rx.await.unwrap_or_else(|_| Err(Unavailable::Stopping.into()))
     }
 
     /// Latencies of the successful proposals since the start.
@@ -129,18 +129,18 @@ impl PendingEntry {
 
     /// Combines the commands into one, and returns it with the channels of their callers; `None` without commands.
     fn into_command(self) -> Option<(Command, Vec<oneshot::Sender<ProposeResult>>)> {
-        let mut replies = Vec::with_capacity(self.requests.len());
+        let mut outcome_txs = Vec::with_capacity(self.requests.len());
         let mut requests = self.requests.into_iter();
-        let Request { mut command, reply, .. } = requests.next()?;
-        replies.push(reply);
+        let Request { mut command, outcome_tx, .. } = requests.next()?;
+        outcome_txs.push(outcome_tx);
         for next in requests {
             let (Command::Deltas(batches), Command::Deltas(more)) = (&mut command, next.command) else {
                 unreachable!("only deltas share an entry");
             };
             batches.extend(more);
-            replies.push(next.reply);
+            outcome_txs.push(next.outcome_tx);
         }
-        Some((command, replies))
+        Some((command, outcome_txs))
     }
 }
 
@@ -178,11 +178,11 @@ impl PendingEntries {
         if is_ready { self.entries.pop_front() } else { None }
     }
 
-    /// Returns the entry that may be delayed for more reports: it has deltas, isn't large, and has no entry behind it.
+    /// Returns the only pending entry, if it may be delayed for more deltas.
     fn delayable(&self) -> Option<&PendingEntry> {
         let entry = self.entries.front()?;
-        let is_large = entry.bytes >= self.target_bytes / LARGE_ENTRY_DIVISOR;
-        (self.entries.len() == 1 && entry.has_deltas() && !is_large).then_some(entry)
+        let is_below_limit = entry.bytes < self.target_bytes / DELAY_LIMIT_DIVISOR;
+        (self.entries.len() == 1 && entry.has_deltas() && is_below_limit).then_some(entry)
     }
 
     fn may_wait_for_engine_reports(&self) -> bool {
@@ -222,9 +222,10 @@ impl ProposerTask {
                 self.wait_for_engine_reports(&*writer).await;
             }
             while let Some(mut entry) = self.pending.pop_ready(&in_flight) {
-                let bytes = entry.bytes;
                 let stamp_us = writer.timestamp().await;
+                // Callers may have given up during the wait for the timestamp.
                 self.drop_abandoned(&mut entry);
+                let bytes = entry.bytes;
                 if let Some(writing) = self.prepare_write(&writer, entry, stamp_us) {
                     let guard = in_flight.begin(bytes);
                     writer.spawn(async move {
@@ -298,7 +299,7 @@ impl ProposerTask {
     /// Drops the requests whose callers have given up. The callers were told that they failed, so a leader that was
     /// isolated for long must not commit them later.
     fn drop_abandoned(&self, entry: &mut PendingEntry) {
-        let abandoned = entry.requests.extract_if(.., |request| request.reply.is_closed());
+        let abandoned = entry.requests.extract_if(.., |request| request.outcome_tx.is_closed());
         let bytes: usize = abandoned.map(|request| request.bytes).sum();
         self.unanswered_bytes.fetch_sub(bytes, Ordering::Relaxed);
         entry.bytes -= bytes;
@@ -312,7 +313,7 @@ impl ProposerTask {
         stamp_us: u64,
     ) -> Option<impl Future<Output = ()> + Send + use<W>> {
         let bytes = entry.bytes;
-        let (command, replies) = entry.into_command()?;
+        let (command, outcome_txs) = entry.into_command()?;
         let encoded = entry_codec::encode_command(&StampedCommand { stamp_us, command }).map(Proposal);
         let unanswered_bytes = self.unanswered_bytes.clone();
         let latency = self.latency.clone();
@@ -323,9 +324,9 @@ impl ProposerTask {
                 Ok(proposal) => write_timed(&*writer, proposal, &latency).await,
             };
             unanswered_bytes.fetch_sub(bytes, Ordering::Relaxed);
-            for reply in replies {
+            for outcome_tx in outcome_txs {
                 // The caller may have given up.
-                _ = reply.send(outcome.clone());
+                _ = outcome_tx.send(outcome.clone());
             }
         })
     }
@@ -389,12 +390,12 @@ mod tests {
         }
     }
 
-    fn report(engine: u32) -> Command {
+    fn engine_command(engine: u32) -> Command {
         let update = crate::suite::empty_update(&format!("engine-{engine}"));
         let removed = Vec::new();
-        let report =
+        let delta =
             EngineDelta { epoch: 1, sequence: 1, period_us: 0, is_cleared: false, removed, update, is_leaving: false };
-        Command::Deltas(vec![Batch { session: 1, sequence: 1, deltas: vec![Delta::Engine(Box::new(report))] }])
+        Command::Deltas(vec![Batch { session: 1, sequence: 1, deltas: vec![Delta::Engine(Box::new(delta))] }])
     }
 
     /// Lets engines send small reports for ten seconds, each at most once an `interval`. Returns the number of entries.
@@ -408,7 +409,7 @@ mod tests {
                 let mut ticks = tokio::time::interval_at(Instant::now() + interval * engine / engines, interval);
                 loop {
                     ticks.tick().await;
-                    assert!(proposer.propose(report(engine), 100).await.is_ok());
+                    assert!(proposer.propose(engine_command(engine), 100).await.is_ok());
                 }
             });
         }

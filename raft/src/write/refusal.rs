@@ -5,7 +5,6 @@
 //! A node is *current* when it has applied all committed entries; its *staleness* is the time since it last was.
 
 use crate::config::Timing;
-use crate::context::staleness::UNKNOWN_STALE_MS;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -35,8 +34,8 @@ pub enum Refusal {
 /// What this node knows about itself and its peers at one moment.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct Observation {
-    /// [`UNKNOWN_STALE_MS`] if this node has never been current.
-    pub(crate) staleness: Duration,
+    /// `None` if this node has never been current.
+    pub(crate) staleness: Option<Duration>,
     /// Staleness of the peer that was most recently known to be current; `None` if none ever was.
     pub(crate) peer_staleness: Option<Duration>,
     /// Duration of the recent log writes of that peer.
@@ -45,6 +44,13 @@ pub(crate) struct Observation {
     pub(crate) reaches_quorum: bool,
     /// True if another node leads, and has answered no call of this node within `election_min`.
     pub(crate) is_leader_unreachable: bool,
+}
+
+impl Observation {
+    /// True if this node hasn't been current for at least `duration`, or never was.
+    fn is_stale_for(&self, duration: Duration) -> bool {
+        self.staleness.is_none_or(|staleness| staleness >= duration)
+    }
 }
 
 /// Decides from successive observations whether this node refuses writes.
@@ -91,18 +97,18 @@ impl RefusalRules {
     fn detect_fault(&mut self, observed: &Observation, now: Instant) -> Option<Refusal> {
         let Timing { heartbeat, election_min, election_max, .. } = self.timing;
         let is_a_peer_current = observed.peer_staleness.is_some_and(|peer| peer < election_max);
-        let is_much_staler = observed.staleness >= election_min
-            && observed.peer_staleness.is_some_and(|peer| observed.staleness >= peer.saturating_mul(BEHIND_FACTOR));
-        let behind_for = self.behind.update(is_a_peer_current && is_much_staler, now);
-        let unreachable_for = self.leader_unreachable.update(is_a_peer_current && observed.is_leader_unreachable, now);
+        let is_much_staler = observed.is_stale_for(election_min)
+            && observed.peer_staleness.is_some_and(|peer| observed.is_stale_for(peer.saturating_mul(BEHIND_FACTOR)));
+        self.behind.update(is_a_peer_current && is_much_staler, now);
+        self.leader_unreachable.update(is_a_peer_current && observed.is_leader_unreachable, now);
 
-        let is_stale = observed.staleness >= election_max;
+        let is_stale = observed.is_stale_for(election_max);
         let grace_period = election_min + observed.peer_write_time * WRITE_TIME_FACTOR;
         if is_stale && !observed.reaches_quorum && !self.awaits_start_of_peers(observed, now) {
             Some(Refusal::CutOff)
-        } else if is_stale && behind_for >= grace_period {
+        } else if is_stale && self.behind.has_held_for(grace_period, now) {
             Some(Refusal::Behind)
-        } else if unreachable_for >= grace_period + heartbeat * REPLACEMENT_HEARTBEATS {
+        } else if self.leader_unreachable.has_held_for(grace_period + heartbeat * REPLACEMENT_HEARTBEATS, now) {
             Some(Refusal::LeaderUnreachable)
         } else {
             None
@@ -111,7 +117,7 @@ impl RefusalRules {
 
     /// The nodes of a cluster don't start at the same moment, so the first node isn't considered cut off at once.
     fn awaits_start_of_peers(&self, observed: &Observation, now: Instant) -> bool {
-        let was_never_current = observed.staleness >= Duration::from_millis(UNKNOWN_STALE_MS);
+        let was_never_current = observed.staleness.is_none();
         was_never_current && now - self.started_at < self.timing.propose_timeout
     }
 }
@@ -123,13 +129,13 @@ struct ConditionTimer {
 }
 
 impl ConditionTimer {
-    /// Records whether the condition holds `now`, and returns for how long it has held.
-    fn update(&mut self, holds: bool, now: Instant) -> Duration {
-        if !holds {
-            self.since = None;
-            return Duration::ZERO;
-        }
-        now - *self.since.get_or_insert(now)
+    /// Records whether the condition holds `now`.
+    fn update(&mut self, holds: bool, now: Instant) {
+        self.since = holds.then_some(self.since.unwrap_or(now));
+    }
+
+    fn has_held_for(&self, duration: Duration, now: Instant) -> bool {
+        self.since.is_some_and(|since| now - since >= duration)
     }
 }
 
@@ -138,7 +144,7 @@ mod tests {
     use super::*;
 
     const HEALTHY: Observation = Observation {
-        staleness: ms(300),
+        staleness: Some(ms(300)),
         peer_staleness: Some(ms(300)),
         peer_write_time: Duration::ZERO,
         reaches_quorum: true,
@@ -166,15 +172,15 @@ mod tests {
     }
 
     fn without_leader(at_ms: u64) -> Observation {
-        let staleness = ms(300 + at_ms);
-        Observation { staleness, peer_staleness: Some(staleness), is_leader_unreachable: at_ms >= 800, ..HEALTHY }
+        let staleness = Some(ms(300 + at_ms));
+        Observation { staleness, peer_staleness: staleness, is_leader_unreachable: at_ms >= 800, ..HEALTHY }
     }
 
     #[test]
     fn refuses_within_three_seconds_of_a_fault_of_this_node() {
         let cut_off = |at_ms: u64| Observation { reaches_quorum: at_ms < 2_000, ..without_leader(at_ms) };
         assert_eq!(first_refusal(5_000, cut_off), Some((Refusal::CutOff, 2_000)));
-        let stalled_disk = |at_ms: u64| Observation { staleness: ms(300 + at_ms), ..HEALTHY };
+        let stalled_disk = |at_ms: u64| Observation { staleness: Some(ms(300 + at_ms)), ..HEALTHY };
         assert_eq!(first_refusal(5_000, stalled_disk), Some((Refusal::Behind, 1_700)));
         let one_way_link = |at_ms: u64| Observation { is_leader_unreachable: at_ms >= 1_000, ..HEALTHY };
         assert_eq!(first_refusal(5_000, one_way_link), Some((Refusal::LeaderUnreachable, 2_500)));
@@ -189,7 +195,7 @@ mod tests {
         // The new leader is current 1.5 s before this node.
         let slow_disks = |at_ms: u64| match at_ms {
             ..6_000 => without_leader(at_ms),
-            6_000..7_500 => Observation { staleness: ms(at_ms), peer_write_time: ms(500), ..HEALTHY },
+            6_000..7_500 => Observation { staleness: Some(ms(at_ms)), peer_write_time: ms(500), ..HEALTHY },
             _ => HEALTHY,
         };
         assert_eq!(first_refusal(5_000, slow_disks), None);
@@ -197,8 +203,7 @@ mod tests {
 
     #[test]
     fn waits_for_its_peers_after_a_start_or_a_pause() {
-        let alone =
-            Observation { staleness: ms(UNKNOWN_STALE_MS), peer_staleness: None, reaches_quorum: false, ..HEALTHY };
+        let alone = Observation { staleness: None, peer_staleness: None, reaches_quorum: false, ..HEALTHY };
         assert_eq!(first_refusal(0, |_| alone), Some((Refusal::CutOff, 10_000)));
         let start = Instant::now();
         let mut rules = RefusalRules::new(Timing::default(), start);

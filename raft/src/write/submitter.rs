@@ -20,7 +20,7 @@ pub(crate) trait CommandSubmitter: Runtime {
         deadline: Instant,
     ) -> impl Future<Output = ProposeResult> + Send;
     /// Waits until this node has applied the log up to `index`. Returns false if `deadline` comes first.
-    fn applied(&self, index: u64, deadline: Instant) -> impl Future<Output = bool> + Send;
+    fn wait_until_applied(&self, index: u64, deadline: Instant) -> impl Future<Output = bool> + Send;
     /// Returns a future that resolves when a different node becomes the leader. It ends the pause after a failed
     /// attempt.
     fn next_leader(&self) -> impl Future<Output = ()> + Send {
@@ -28,13 +28,13 @@ pub(crate) trait CommandSubmitter: Runtime {
     }
 }
 
-/// Submits a command until it is committed or `deadline` has passed. `command` returns the command of each attempt.
+/// Submits a command until it is committed or `deadline` has passed. Calls `make_command` for each attempt.
 ///
 /// # Errors
 /// The error of the last attempt. A failed attempt may still be committed, so the command must be safe to repeat.
 pub(crate) async fn submit_with_retry<C: CommandSubmitter>(
     submitter: &C,
-    command: impl Fn() -> Command,
+    make_command: impl Fn() -> Command,
     bytes: usize,
     deadline: Instant,
 ) -> Result<CommittedCommand, SubmitError> {
@@ -44,7 +44,7 @@ pub(crate) async fn submit_with_retry<C: CommandSubmitter>(
     while submitter.now() < deadline {
         // Created first, so that it also notices an election during the attempt.
         let next_leader = submitter.next_leader();
-        last_error = match submitter.submit_once(command(), bytes, deadline).await {
+        last_error = match submitter.submit_once(make_command(), bytes, deadline).await {
             Ok(committed) => return Ok(committed),
             // Another attempt wouldn't help.
             Err(ProposeError::Submit(error @ (SubmitError::Rejected(_) | SubmitError::NoDiskSpace(_)))) => {

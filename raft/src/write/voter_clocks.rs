@@ -9,7 +9,7 @@ use futures::StreamExt;
 
 impl Clocks for Dispatcher {
     fn term(&self) -> u64 {
-        self.context.term()
+        self.context.term().unwrap_or(0)
     }
 
     fn published(&self) -> &Published {
@@ -26,7 +26,7 @@ impl Clocks for Dispatcher {
         let statuses = &self.context.peer_statuses;
 
         // A recent status tells a peer's clock without a call, once its age is added.
-        let recent = others.iter().filter_map(|(_, addr)| statuses.recent(addr));
+        let recent = others.values().filter_map(|addr| statuses.recent(addr));
         let estimated = recent.map(|sample| sample.status.wall_us.saturating_add(micros(sample.received_at.elapsed())));
         if let Some(median_us) = median_with_own_clock(estimated.collect(), voters) {
             return Some(median_us);

@@ -218,8 +218,9 @@ mod tests {
         let addr = listener.local_addr().unwrap().to_string();
         let mut accepted = incoming(listener, Some(super::port_tls(&port)), ConnectionLimiter::new(8)).unwrap();
         let connect = async |own: Option<TestCertificate>| {
-            let own = own.map(|own| files.pair("client", &own)).map(|(cert, key)| (file(cert), file(key)));
-            let config = prefixd_net::client_config_from_files(&ca_file, own.as_ref().map(|(cert, key)| (cert, key)));
+            let own = own.map(|own| files.pair("client", &own));
+            let own = own.map(|(cert, key)| prefixd_net::IdentityFiles { cert: file(cert), key: file(key) });
+            let config = prefixd_net::client_config_from_files(&ca_file, own.as_ref());
             dial(&addr, None, config.unwrap()).await.unwrap()
         };
 

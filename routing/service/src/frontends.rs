@@ -23,6 +23,7 @@ use prefixd_server::config::{Config, memory};
 use prefixd_server::grpc::MAX_ANONYMOUS_MESSAGE_BYTES;
 use prefixd_server::health::{Readiness, wait_for_start};
 use prefixd_server::startup::host::{IndexService, Lifecycle, Tasks};
+use prefixd_server::startup::listeners::ExtensionListener;
 use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -84,7 +85,7 @@ impl Frontends<'_> {
     /// A thread or a certificate can't be created.
     pub(crate) async fn start(
         &self,
-        listeners: Vec<(&'static str, TcpListener)>,
+        listeners: Vec<ExtensionListener>,
         pages: axum::Router,
         responding: DropGuard,
         tasks: &mut Tasks,
@@ -103,7 +104,7 @@ impl Frontends<'_> {
         let health = health(self.index.health.readiness(), self.lifecycle.draining.clone()).await;
         let health = Routes::new(health.max_decoding_message_size(MAX_ANONYMOUS_MESSAGE_BYTES));
         let mut pools = self.settings.pool_picker_addrs.iter().map(|(pool, _)| pool.clone());
-        for (key, listener) in listeners {
+        for ExtensionListener { key, listener } in listeners {
             match key {
                 "proxy_addr" => self.serve_proxy(listener, pages.clone(), &mut servers)?,
                 "route_addr" => self.serve_route_api(listener, &mut servers)?,

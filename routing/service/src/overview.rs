@@ -167,10 +167,10 @@ impl History {
 fn traffic_totals(router: &Router) -> TrafficTotals {
     let metrics = router.metrics();
     let mut totals = TrafficTotals {
-        asked: metrics.prompt_tokens(TokenKind::Asked).get(),
-        matched: metrics.prompt_tokens(TokenKind::Cached).get(),
-        engines_queried: metrics.prompt_tokens(TokenKind::Queried).get(),
-        engines_found: metrics.prompt_tokens(TokenKind::Found).get(),
+        asked_tokens: metrics.prompt_tokens(TokenKind::Asked).get(),
+        matched_tokens: metrics.prompt_tokens(TokenKind::Cached).get(),
+        engine_queried_tokens: metrics.prompt_tokens(TokenKind::Queried).get(),
+        engine_found_tokens: metrics.prompt_tokens(TokenKind::Found).get(),
         ..TrafficTotals::default()
     };
     for reason in Reason::ALL {

@@ -5,6 +5,7 @@ use prefixd_routing::Reason;
 use prefixd_routing::engines::pool::Replica;
 use prefixd_routing::router::{PromptRequest, Router};
 use prefixd_server::grpc::pd_route::transport_hint;
+use std::num::NonZeroU32;
 
 /// Chooses both engines. Without an engine for the model, the answer is NO_HINT.
 pub(crate) fn choose(router: &Router, request: &LookupPdRouteRequest) -> LookupPdRouteResponse {
@@ -42,5 +43,5 @@ pub(crate) fn choose(router: &Router, request: &LookupPdRouteRequest) -> LookupP
 /// Transport that an engine uses by default.
 fn transport(prefill: &Replica) -> &'static str {
     let kind = if prefill.kind.is_empty() { prefill.engine.kind().name() } else { &prefill.kind };
-    transport_hint(kind, prefill.bootstrap_port)
+    transport_hint(kind, NonZeroU32::new(prefill.bootstrap_port))
 }

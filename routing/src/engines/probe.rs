@@ -122,7 +122,8 @@ impl<'a> Probe<'a> {
 
     /// Reads a small page.
     pub(super) async fn get(self, path: &str, keep_alive: bool) -> Result<(StatusCode, bytes::Bytes), HttpError> {
-        let request = self.client.get(self.url, path).authorization(self.authorization).keep_alive(keep_alive);
+        let request = self.client.get(self.url, path).authorization(self.authorization);
+        let request = if keep_alive { request } else { request.close_connection() };
         request.max_bytes(MAX_MODELS_BYTES).send(TIMEOUT).await.map(|response| (response.status, response.body))
     }
 }

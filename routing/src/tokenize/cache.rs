@@ -25,7 +25,7 @@ impl PieceCache {
     pub(super) fn encode(&self, model: &LocalModel, scope: [&str; 3], text: &str) -> Result<Arc<[u32]>, RenderError> {
         let scope = Sha256::new_with_prefix(format!("{scope:?}"));
         let ids_of = |piece: &str| -> Result<Arc<[u32]>, RenderError> {
-            let encode = || model.encode(piece, false).map(Arc::from);
+            let encode = || model.encode(piece).map(Arc::from);
             if piece.len() < PIECE_BYTES {
                 return encode();
             }

@@ -172,7 +172,7 @@ fn local_tokens(
             }
         };
         let ids = match prompt.add_special_tokens {
-            true => model.encode(&text, true).map(Arc::from),
+            true => model.encode_with_special_tokens(&text).map(Arc::from),
             false => cache.encode(model, [&target.tenant, &target.model, &prompt.cache_salt], &text),
         };
         Some(Tokens::of_template(ids.ok()?, is_complete, is_checked))

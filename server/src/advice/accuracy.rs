@@ -46,20 +46,19 @@ pub(crate) fn unplaced_blocks(heartbeats: &[(ReplicaId, Heartbeat)], now_us: u64
 }
 
 /// Names the replicas whose matches often end at a block that the index has lost.
-pub(crate) fn missing_blocks(models: &[ModelGaps]) -> Option<Finding> {
-    if models.is_empty() {
+pub(crate) fn missing_blocks(model_gaps: &[ModelGaps]) -> Option<Finding> {
+    if model_gaps.is_empty() {
         return None;
     }
-    let replicas = producer_names::list(models, |gaps| {
-        let id = ReplicaId {
-            tenant: gaps.tenant_id.clone(),
-            model: gaps.model_id.clone(),
-            replica: gaps.replica_id.clone(),
-        };
-        let replica = producer_names::describe(&id);
-        format!("{} of {} sampled lookups, most often for {replica}", gaps.lookups_with_gap, gaps.lookups)
-    });
+    let replicas = producer_names::list(model_gaps, describe_gaps);
     let problem = format!("matches end at a missing block, although the index has later blocks: {replicas}");
-    let fix = if models.iter().all(|gaps| gaps.is_registered) { REGISTERED_GAP_FIX } else { UNREGISTERED_GAP_FIX };
+    let fix = if model_gaps.iter().all(|gaps| gaps.is_registered) { REGISTERED_GAP_FIX } else { UNREGISTERED_GAP_FIX };
     Some(Finding::new(Severity::Degraded, codes::BLOCKS_MISSING, problem, fix))
+}
+
+fn describe_gaps(gaps: &ModelGaps) -> String {
+    let id =
+        ReplicaId { tenant: gaps.tenant_id.clone(), model: gaps.model_id.clone(), replica: gaps.replica_id.clone() };
+    let replica = producer_names::describe(&id);
+    format!("{} of {} sampled lookups, most often for {replica}", gaps.lookups_with_gap, gaps.lookups)
 }

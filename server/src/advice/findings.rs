@@ -17,7 +17,7 @@ const SLOW_WRITE: Duration = Duration::from_millis(200);
 const STALLED_WRITE: Duration = Duration::from_secs(1);
 /// A member is behind if its index is at least this stale.
 const BEHIND_MS: u64 = 5_000;
-/// The fix of a finding that has no advice beyond its problem. The wire format has no optional text.
+/// The fix of a finding that has no advice beyond its problem. Protobuf and JSON both carry it as an empty string.
 pub(crate) const NO_FIX: &str = "";
 
 /// Returns all findings of the node with this `status`, the worst first. Among findings of equal severity, those of
@@ -153,10 +153,12 @@ fn process_state(voter: &MemberStatus, list: &ListMembersResponse) -> ProcessSta
 
 /// Says how to make `needed` of the missing voters answer.
 fn fix_for_missing(missing: &[&MemberStatus], needed: usize, list: &ListMembersResponse) -> String {
-    let (stopped, maybe_running): (Vec<&MemberStatus>, Vec<_>) =
-        missing.iter().partition(|voter| process_state(voter, list) == ProcessState::Stopped);
-    let unknown: Vec<_> =
-        missing.iter().copied().filter(|voter| process_state(voter, list) == ProcessState::Unknown).collect();
+    let voters_in = |states: &[ProcessState]| -> Vec<_> {
+        missing.iter().copied().filter(|voter| states.contains(&process_state(voter, list))).collect()
+    };
+    let stopped = voters_in(&[ProcessState::Stopped]);
+    let unknown = voters_in(&[ProcessState::Unknown]);
+    let maybe_running = voters_in(&[ProcessState::Running, ProcessState::Unknown]);
     let mut steps = Vec::new();
     if !stopped.is_empty() {
         steps.push(format!("start {}", join_alternatives(&stopped, needed)));
@@ -180,20 +182,18 @@ fn no_quorum(voters: &Voters<'_>, list: &ListMembersResponse) -> Finding {
     let (intact, with_wrong_disk): (Vec<&MemberStatus>, Vec<_>) =
         voters.missing.iter().partition(|voter| wrong_disk(voter).is_none());
     let needed = voters.quorum() - voters.answering.len();
-    let (problem, fix) = match voters.first_wrong_disk() {
-        // The voters with intact disks are too few for a quorum.
-        Some(cause) if intact.len() < needed => {
-            let problem = format!("{}, and {cause}", voters.describe());
-            let fix = format!(
-                "start {} with their original data directories; if the directories are lost, run \
-                 `prefixd ctl recover --yes` on a surviving node",
-                join_names(&with_wrong_disk)
-            );
-            (problem, fix)
-        }
-        _ => (voters.describe(), fix_for_missing(&intact, needed, list)),
-    };
-    Finding::new(Severity::WritesDown, codes::NO_QUORUM, problem, fix)
+    if let Some(cause) = voters.first_wrong_disk()
+        && intact.len() < needed
+    {
+        let problem = format!("{}, and {cause}", voters.describe());
+        let fix = format!(
+            "start {} with their original data directories; if the directories are lost, run \
+             `prefixd ctl recover --yes` on a surviving node",
+            join_names(&with_wrong_disk)
+        );
+        return Finding::new(Severity::WritesDown, codes::NO_QUORUM, problem, fix);
+    }
+    Finding::new(Severity::WritesDown, codes::NO_QUORUM, voters.describe(), fix_for_missing(&intact, needed, list))
 }
 
 fn missing_voters(voters: &Voters<'_>, list: &ListMembersResponse) -> Option<Finding> {
@@ -254,27 +254,27 @@ fn member_behind(member: &MemberStatus) -> Option<Finding> {
 
 fn unready_member(status: &StatusResponse, member: &MemberStatus) -> Finding {
     let name = &member.name;
-    let (problem, fix) = if member.node_id == status.node_id {
-        (format!("{name} is not ready: {}", status.unready_reason), NO_FIX.to_owned())
-    } else {
-        (
-            format!("{name} is not ready"),
-            format!("run `prefixd ctl --admin {} status` for the reason", member.node_addr),
-        )
-    };
-    Finding::new(Severity::Degraded, codes::NODE_NOT_READY, problem, fix)
+    if member.node_id == status.node_id {
+        let problem = format!("{name} is not ready: {}", status.unready_reason);
+        return Finding::new(Severity::Degraded, codes::NODE_NOT_READY, problem, NO_FIX);
+    }
+    let fix = format!("run `prefixd ctl --admin {} status` for the reason", member.node_addr);
+    Finding::new(Severity::Degraded, codes::NODE_NOT_READY, format!("{name} is not ready"), fix)
 }
 
 fn disk_problem(status: &StatusResponse, member: &MemberStatus) -> Option<Finding> {
-    let (problem, fix) = match own_disk_problem(status) {
-        // A stall has its own finding.
-        Some(problem) if member.node_id == status.node_id && !is_disk_stalled(member) => (problem, NO_FIX),
-        _ if member.voter && member.low_disk_space => {
-            (format!("{} answers lookups, but its disk is low on space", member.name), "free disk space on that node")
-        }
-        _ => return None,
-    };
-    Some(Finding::new(Severity::Degraded, codes::DISK_PROBLEM, problem, fix))
+    // A stall has its own finding.
+    if member.node_id == status.node_id
+        && !is_disk_stalled(member)
+        && let Some(problem) = own_disk_problem(status)
+    {
+        return Some(Finding::new(Severity::Degraded, codes::DISK_PROBLEM, problem, NO_FIX));
+    }
+    if member.voter && member.low_disk_space {
+        let problem = format!("{} answers lookups, but its disk is low on space", member.name);
+        return Some(Finding::new(Severity::Degraded, codes::DISK_PROBLEM, problem, "free disk space on that node"));
+    }
+    None
 }
 
 /// Describes the disk problem of the queried node, if it keeps serving despite one.

@@ -11,6 +11,10 @@ use prefixd_proto::inferencecache::LookupRouteRequest;
 use serde_json::Value;
 use std::num::NonZero;
 
+// Values of the response's `input`, which names the field of the request that the lookup has used.
+const PREFIX_HASH_INPUT: &str = "prefix_hash";
+const BLOCK_HASHES_INPUT: &str = "block_hashes";
+
 /// The fix for gaps in the entries of an engine that has registered with the index.
 pub(crate) const REGISTERED_GAP_FIX: &str = "check that the index and the tenant's quota aren't full, and that the \
     producer reports whole prompts; a sidecar that started beside a warm engine lacks the engine's offloaded blocks \
@@ -148,6 +152,7 @@ fn list_adapters(response: &ExplainRouteResponse) -> String {
 
 /// Says why no replica holds the first block.
 fn explain_no_match(response: &ExplainRouteResponse) -> String {
+    // The response has no block size, so the advice names the average: 0 if the lookup has no blocks.
     let blocks = i32::try_from(response.blocks).unwrap_or(i32::MAX);
     let block_tokens = response.tokens.checked_div(blocks).unwrap_or(0);
     if let Some(advice) = explain_block_size_mismatch(response, block_tokens) {
@@ -169,7 +174,7 @@ fn explain_no_match(response: &ExplainRouteResponse) -> String {
             duration(response.ttl_us)
         );
     }
-    if response.input == "prefix_hash" {
+    if response.input == PREFIX_HASH_INPUT {
         return "No replica holds this prefix_hash. Either no engine has seen the prefix, or the gateway hashes it \
              differently from the engines: compare the hash function, the length of the hash and where the prefix \
              ends."
@@ -201,7 +206,7 @@ fn explain_block_size_mismatch(response: &ExplainRouteResponse, block_tokens: i3
         ));
     }
     let expected = registered.or(reported)?.get();
-    if response.input != "block_hashes" || i32::try_from(expected) == Ok(block_tokens) {
+    if response.input != BLOCK_HASHES_INPUT || i32::try_from(expected) == Ok(block_tokens) {
         return None;
     }
     Some(format!(

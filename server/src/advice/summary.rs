@@ -14,8 +14,8 @@ use std::fmt;
 pub struct StatusSummary {
     /// Ordered by severity, the worst first.
     findings: Vec<Finding>,
-    /// Describes the cluster. It is shown only if `findings` is empty.
-    when_healthy: String,
+    /// The state in a few words. If there are findings, the worst is shown instead.
+    description: String,
 }
 
 impl fmt::Display for StatusSummary {
@@ -23,7 +23,7 @@ impl fmt::Display for StatusSummary {
         let level = self.level().to_uppercase().replace('_', " ");
         match self.worst() {
             Some(finding) => write!(f, "{level}: {}", escape::one_line(&finding.to_string())),
-            None => write!(f, "{level}: {}", self.when_healthy),
+            None => write!(f, "{level}: {}", self.description),
         }
     }
 }
@@ -31,25 +31,26 @@ impl fmt::Display for StatusSummary {
 impl StatusSummary {
     /// Status summary of a node that hasn't loaded its state.
     pub fn loading() -> Self {
-        let finding = Finding::new(Severity::NotReady, codes::NODE_STARTING, "it is loading its state", NO_FIX);
-        Self { findings: vec![finding.public()], when_healthy: String::new() }
+        let description = "it is loading its state";
+        let finding = Finding::new(Severity::NotReady, codes::NODE_STARTING, description, NO_FIX);
+        Self { findings: vec![finding.public()], description: description.to_owned() }
     }
 
     /// Status summary of a cluster and its engines. `status` is that of the queried node.
     pub fn of(status: &StatusResponse, list: &ListMembersResponse) -> Self {
-        let mut when_healthy = describe_quorum(list);
+        let mut description = describe_quorum(list);
         if let Some(engines) = &status.engines {
-            when_healthy += &format!(", {}", describe_engines(engines));
+            description += &format!(", {}", describe_engines(engines));
             if !engines.policies.is_empty() {
-                when_healthy += &format!(", {}", describe_policies(&engines.policies));
+                description += &format!(", {}", describe_policies(&engines.policies));
             }
         }
-        Self { findings: findings::all(status, list), when_healthy }
+        Self { findings: findings::all(status, list), description }
     }
 
     /// Status summary of the quorum and the members alone.
     pub fn of_cluster(status: &StatusResponse, list: &ListMembersResponse) -> Self {
-        Self { findings: findings::of_cluster(status, list), when_healthy: describe_quorum(list) }
+        Self { findings: findings::of_cluster(status, list), description: describe_quorum(list) }
     }
 
     /// All findings, the worst first.
@@ -72,13 +73,13 @@ impl StatusSummary {
     }
 
     /// Headline of the worst finding, or `Healthy`.
-    pub fn title(&self) -> &str {
+    pub fn headline(&self) -> &str {
         self.worst().map_or("Healthy", |finding| &finding.code.headline)
     }
 
     /// The problem and what it means, in whole sentences.
     pub fn explanation(&self) -> String {
-        let Some(finding) = self.worst() else { return sentence(&self.when_healthy) };
+        let Some(finding) = self.worst() else { return sentence(&self.description) };
         let problem = sentence(&finding.problem);
         match finding.severity {
             Severity::Degraded | Severity::Failing => problem,
@@ -333,7 +334,7 @@ mod tests {
 
     #[test]
     fn the_worst_problem_wins() {
-        for (members, engines, title, explanation) in [
+        for (members, engines, headline, explanation) in [
             (
                 "n0+ n1+ n2+",
                 EngineCounts { total: 9, leaving: 1, ..Default::default() },
@@ -373,7 +374,7 @@ mod tests {
         ] {
             let status = StatusResponse { engines: Some(engines), ..Default::default() };
             let summary = StatusSummary::of(&status, &list(Some(0), members));
-            assert_eq!(summary.title(), title);
+            assert_eq!(summary.headline(), headline);
             assert_eq!(summary.explanation(), explanation);
         }
     }

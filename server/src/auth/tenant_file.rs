@@ -48,8 +48,8 @@ impl KeysByToken {
         Ok(Self(keys.into_iter().map(|(hash, key)| (hash, Arc::new(key))).collect()))
     }
 
-    pub(super) fn get(&self, token: &TokenHash) -> Option<&Arc<Key>> {
-        self.0.get(token)
+    pub(super) fn get(&self, hash: &TokenHash) -> Option<&Arc<Key>> {
+        self.0.get(hash)
     }
 }
 
@@ -71,7 +71,7 @@ fn assign_default_priority(keys: &mut HashMap<TokenHash, Key>) {
     }
 }
 
-/// Returns a key without a name or rights. Its weight is unset, which counts as 1.
+/// Returns a key without rights. Its name is empty until [`add_line`] has read its first line.
 fn new_key(token: &str) -> Key {
     Key { client: ClientId::of_token(token), shares_engines: true, ..Key::default() }
 }

@@ -60,7 +60,7 @@ impl TenantTokens {
         if self.keys.is_none() {
             return Ok(CallerToken::ANONYMOUS);
         }
-        let hash = self.valid_token(headers).ok_or_else(|| self.reject_token())?;
+        let hash = self.hash_of_valid_token(headers).ok_or_else(|| self.reject_token())?;
         Ok(CallerToken(Some(hash)))
     }
 
@@ -79,10 +79,10 @@ impl TenantTokens {
 
     /// True if the headers have a token of the file.
     pub fn has_valid_token(&self, headers: &HeaderMap) -> bool {
-        self.valid_token(headers).is_some()
+        self.hash_of_valid_token(headers).is_some()
     }
 
-    fn valid_token(&self, headers: &HeaderMap) -> Option<TokenHash> {
+    fn hash_of_valid_token(&self, headers: &HeaderMap) -> Option<TokenHash> {
         let keys = self.keys.as_ref()?.current();
         let header = headers.get("authorization")?;
         let hash = token_hash(bearer(header.as_bytes())?);

@@ -81,7 +81,17 @@ pub struct TokenReviewConfig {
     pub timeout: Duration,
 }
 
-type CacheKey = (TokenHash, Audience);
+#[derive(PartialEq, Eq, Hash)]
+struct CacheKey {
+    hash: TokenHash,
+    audience: Audience,
+}
+
+impl CacheKey {
+    fn new(token: &str, audience: Audience) -> Self {
+        Self { hash: token_hash(token), audience }
+    }
+}
 
 /// The review of an allowed token.
 struct CachedReview {
@@ -134,7 +144,7 @@ impl TokenReviewer {
     /// # Errors
     /// The API server can't be reached, is too slow, or returns an error.
     pub async fn review(&self, audience: Audience, token: &str) -> Result<ReviewResult, ReviewError> {
-        let key = (token_hash(token), audience);
+        let key = CacheKey::new(token, audience);
         if let Some(user) = self.cached_user(&key) {
             return Ok(ReviewResult::Allowed(user));
         }
@@ -238,10 +248,10 @@ mod tests {
     fn limits_the_size_of_the_cache() {
         let reviewer = reviewer(&[]);
         for i in 0..MAX_CACHED + 10 {
-            reviewer.add_to_cache((token_hash(&i.to_string()), Audience::Policy), "good", Instant::now());
+            reviewer.add_to_cache(CacheKey::new(&i.to_string(), Audience::Policy), "good", Instant::now());
         }
         assert_eq!(reviewer.cache.lock().len(), MAX_CACHED);
-        assert_eq!(reviewer.cached_user(&(token_hash("0"), Audience::Policy)).as_deref(), Some("good"));
-        assert_eq!(reviewer.cached_user(&(token_hash("0"), Audience::Controller)), None);
+        assert_eq!(reviewer.cached_user(&CacheKey::new("0", Audience::Policy)).as_deref(), Some("good"));
+        assert_eq!(reviewer.cached_user(&CacheKey::new("0", Audience::Controller)), None);
     }
 }

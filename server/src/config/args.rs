@@ -78,10 +78,7 @@ pub(super) fn all_specs(extension: Option<&'static ExtensionSettings>) -> Vec<&'
 
 /// Builds the flag of a setting.
 fn argument(spec: &SettingSpec) -> Arg {
-    let default = match (spec.default)().as_str() {
-        "" => String::new(),
-        value => format!(" [default: {value}]"),
-    };
+    let default = spec.default_text().map(|text| format!(" [default: {text}]")).unwrap_or_default();
     let first_sentence = spec.help.split_once(". ").map_or(spec.help, |(first, _)| first);
     let summary = first_sentence.trim_end_matches('.');
     let argument = Arg::new(spec.key)

@@ -2,20 +2,16 @@
 //! [`prefixd_net::certificates`], the verification of tokens in [`crate::auth`]. A file is identified by its flag,
 //! without the leading `--`.
 
-use crate::advice::findings::NO_FIX;
 use crate::auth::tenant_file::KeysByToken;
 use crate::auth::token_file::TokenFileError;
 use crate::auth::token_review::{TokenReviewConfig, TokenReviewer};
 use crate::auth::token_set::TokenSet;
 use crate::auth::{HttpTokens, TenantTokens};
-use crate::config::{Config, Settings};
-use crate::finding_codes as codes;
-use crate::time_format::duration;
+use crate::config::Config;
 use anyhow::anyhow;
-use prefixd_net::certificates::{self, PortCertificates};
+use prefixd_net::certificates::PortCertificates;
 use prefixd_net::reload::{Commit, LoadError, Reload, ReloadCounts, Reloadable, reload_periodically};
 use prefixd_net::{BoxError, FileContent, FileError, FlagFile};
-use prefixd_proto::finding::{Finding, Severity};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -134,7 +130,7 @@ impl Credentials {
         self.api_keys.iter().find(|key| key.flag == flag)?.current_header()
     }
 
-    fn reloadables(&self) -> impl Iterator<Item = Arc<dyn Reload>> {
+    pub(super) fn reloadables(&self) -> impl Iterator<Item = Arc<dyn Reload>> {
         let api_keys = self.api_keys.iter().map(|key| key.header.clone() as Arc<dyn Reload>);
         self.startup_files.reloadables.iter().cloned().chain(api_keys)
     }
@@ -163,22 +159,6 @@ impl Credentials {
         Ok(commits)
     }
 
-    /// Findings about expiring certificates, failing TLS handshakes and invalid files.
-    pub(crate) fn findings(&self) -> Vec<Finding> {
-        let mut findings = Vec::new();
-        // Clients see only the certificate of the gRPC port, so only its expiry fails their calls.
-        findings.extend(self.grpc.as_ref().and_then(|port| expiry_finding(port, Severity::Failing)));
-        for port in self.internal.iter().chain(&self.node) {
-            findings.extend(expiry_finding(port, Severity::Degraded));
-        }
-        findings.extend(self.grpc.as_ref().and_then(handshake_finding));
-        for error in self.reloadables().filter_map(|value| value.error()) {
-            let problem = format!("{error}; the previous content stays in use");
-            findings.push(Finding::new(Severity::Degraded, codes::FILE_REJECTED, problem, NO_FIX));
-        }
-        findings
-    }
-
     /// Starts a task that reloads changed files until `stopping` is cancelled.
     pub fn watch(&self, stopping: CancellationToken) {
         tokio::spawn(reload_periodically(self.reloadables().collect(), self.reload_interval, stopping));
@@ -194,61 +174,6 @@ impl Credentials {
         let ports = [("grpc", &self.grpc), ("internal", &self.internal), ("node", &self.node)];
         ports.into_iter().filter_map(|(name, port)| Some((name, port.as_ref()?)))
     }
-
-    /// Logs a warning for each port that other machines can use without authentication or encryption.
-    pub fn log_warnings(&self, config: &Config) {
-        let settings = &config.settings;
-        let is_exposed = |addr: std::net::SocketAddr| !addr.ip().is_loopback();
-        let Settings { grpc_addr, internal_addr, node_addr, .. } = *settings;
-        if is_exposed(grpc_addr) && self.grpc.is_none() && settings.tenant_token_file.is_some() {
-            tracing::warn!(addr = %grpc_addr, "--grpc-addr has no TLS: tenants' tokens are sent unencrypted");
-        }
-        if is_exposed(grpc_addr) && !settings.authenticates_grpc_callers() {
-            tracing::warn!(
-                addr = %grpc_addr,
-                "--grpc-addr has no authentication: anyone who can connect can read and change all entries"
-            );
-        }
-        if is_exposed(internal_addr) && !self.http_tokens.is_configured() {
-            tracing::warn!(
-                addr = %internal_addr,
-                "--internal-addr needs no token: anyone who can connect can set policies"
-            );
-        }
-        if is_exposed(internal_addr) && self.internal.is_none() && self.http_tokens.is_configured() {
-            tracing::warn!(
-                addr = %internal_addr,
-                "--internal-addr has no TLS: the controller's tokens are sent unencrypted"
-            );
-        }
-        if is_exposed(node_addr) && self.node.is_none() {
-            tracing::warn!(addr = %node_addr, "--node-addr has no TLS: anyone who can connect can change all data");
-        }
-    }
-}
-
-/// Returns a finding if the certificate of a port has expired, or its renewal is overdue.
-fn expiry_finding(port: &PortCertificates, severity_if_expired: Severity) -> Option<Finding> {
-    let seconds_left = port.seconds_left_if_renewal_overdue()?;
-    // The certificate is the first of a port's files.
-    let flag = port.configs.files().first()?.flag;
-    let fix = "replace the file";
-    if seconds_left <= 0 {
-        let problem = format!("the certificate in --{flag} has expired");
-        return Some(Finding::new(severity_if_expired, codes::CERTIFICATE_EXPIRED, problem, fix));
-    }
-    let remaining_us = seconds_left.unsigned_abs() * 1_000_000;
-    let problem = format!("the certificate in --{flag} expires in {}", duration(remaining_us));
-    Some(Finding::new(Severity::Degraded, codes::CERTIFICATE_EXPIRING, problem, fix))
-}
-
-fn handshake_finding(grpc: &PortCertificates) -> Option<Finding> {
-    let failures = grpc.failing_handshakes()?;
-    // Any client can fail a handshake, so failures are severe only if the certificate has never worked.
-    let severity = if failures.has_certificate_worked { Severity::Degraded } else { Severity::Failing };
-    let problem = format!("{} of the last {} TLS handshakes failed", failures.failed, failures.total);
-    let fix = "check that clients trust the certificate in --tls-cert-file, and that it has the name that they use";
-    Some(Finding::new(severity, codes::HANDSHAKES_FAILING, problem, fix))
 }
 
 /// Returns the files that `config` names for these flags. Flags that are unset are skipped.
@@ -259,9 +184,8 @@ fn configured_files(config: &Config, flags: impl IntoIterator<Item = &'static st
 /// Looks up a file by the name of its flag, because this crate has no typed settings for the extension's flags.
 fn configured_file(config: &Config, flag: &'static str) -> Option<FlagFile> {
     let setting_key = flag.replace('-', "_");
-    let path = config.raw.text(&setting_key);
-    // Flags and TOML have no null, so an empty text unsets a setting.
-    (!path.is_empty()).then(|| FlagFile { flag, path: path.into() })
+    let path = config.raw.text(&setting_key)?;
+    Some(FlagFile { flag, path: path.into() })
 }
 
 fn prepare_if_paths_differ(value: Arc<dyn Reload>, files: Vec<FlagFile>) -> Result<Option<Commit>, LoadError> {
@@ -272,7 +196,7 @@ fn open_token_reviewer(config: &Config, startup_files: &mut StartupFiles) -> Res
     let settings = &config.settings;
     let Some(url) = settings.token_review_url.clone() else { return Ok(None) };
     let ca = if url.is_https() {
-        startup_files.open(config, "token-review-ca-file", certificates::client_config_from_ca)?
+        startup_files.open(config, "token-review-ca-file", prefixd_net::client_config_from_ca)?
     } else {
         None
     };

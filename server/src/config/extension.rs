@@ -3,10 +3,9 @@
 
 use crate::config::Problem;
 use crate::config::raw::RawSettings;
-use crate::config::settings::Settings;
+use crate::config::settings::{PortSetting, Settings};
 use crate::config::table::SettingSpec;
-use std::net::SocketAddr;
-use std::path::PathBuf;
+use prefixd_net::FlagFile;
 use std::time::Duration;
 
 /// The table of an extension's settings, and their rules. The extension runs only if one of its settings is given.
@@ -22,12 +21,12 @@ pub struct ExtensionSettings {
 /// What an extension needs of its node, given its settings.
 #[derive(Clone, Debug, Default)]
 pub struct Requirements {
-    /// Ports to bind and to pass on in an upgrade, each with the key of its setting.
-    pub ports: Vec<(&'static str, SocketAddr)>,
+    /// Ports to bind and to pass on in an upgrade.
+    pub ports: Vec<PortSetting>,
     /// Flags of the files with API keys, such as `engine-key-file`. The node reloads these files when they change.
     pub key_flags: &'static [&'static str],
-    /// Files that the extension will write, each with its flag, such as `--access-log`.
-    pub output_files: Vec<(&'static str, PathBuf)>,
+    /// Files that the extension will write.
+    pub output_files: Vec<FlagFile>,
     /// Default of `--stop-timeout`, if the extension needs more time to stop than the index service.
     pub stop_timeout: Option<Duration>,
     /// True if a stopping node must be unready for a while before it closes its ports, so that gateways notice.

@@ -26,6 +26,9 @@ const MIN_CALLS_PER_CONNECTION: usize = 128;
 const MAX_CALLS_PER_CONNECTION: usize = 1_024;
 const MAX_INGEST_STREAMS: usize = 4_096;
 const MAX_HTTP_CONNECTIONS: usize = 512;
+const MAX_DEFAULT_CALL_BYTES: usize = 256 * MIB;
+const MIN_WRITE_QUEUE_BYTES: usize = 16 * MIB;
+const MAX_WRITE_QUEUE_BYTES: usize = 64 * MIB;
 
 /// Limits that no setting changes. Tests that run a node in their own process lower them to reach a limit quickly,
 /// or raise them to be independent of the machine's speed.
@@ -107,21 +110,22 @@ impl Config {
         MAX_DEFAULT_CONNECTIONS.min(by_memory).min(by_descriptors)
     }
 
-    /// Memory limit of the index: the setting, or its default for this machine.
+    /// Memory limit of the index: the setting, or its default for this machine. As in the flag and in the replicated
+    /// state, 0 means no limit.
     pub fn max_index_bytes(&self) -> u64 {
         self.settings.max_index_bytes.map_or_else(default_index_bytes, |bytes| bytes as u64)
     }
 
     /// Memory limit of the messages on the gRPC port: the setting, or its default for this machine.
     pub fn max_call_bytes(&self) -> usize {
-        let share_of_memory = saturating_usize(node_bytes() / 16).min(256 * MIB);
+        let share_of_memory = saturating_usize(node_bytes() / 16).min(MAX_DEFAULT_CALL_BYTES);
         let two_messages = 2 * self.settings.max_message_bytes;
         self.settings.max_call_bytes.unwrap_or(share_of_memory.max(two_messages))
     }
 
-    /// Memory limit of the reports that are queued for the Raft log.
+    /// Memory limit of the deltas that are queued for the Raft log.
     pub fn write_queue_bytes(&self) -> usize {
-        self.max_call_bytes().clamp(16 * MIB, 64 * MIB)
+        self.max_call_bytes().clamp(MIN_WRITE_QUEUE_BYTES, MAX_WRITE_QUEUE_BYTES)
     }
 }
 

@@ -23,13 +23,16 @@ const BASE_BYTES: u64 = 96 * MIB;
 /// The node has less memory than its settings need.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TooLittleMemory {
-    #[error("this node has {mib} MiB of memory, but needs at least {} MiB: raise its memory limit", MIN_BYTES / MIB)]
-    ForAnyNode { mib: u64 },
     #[error(
-        "this node has {mib} MiB of memory, but its settings need at least {needed_mib} MiB: raise its memory limit, \
-         or lower --max-index-bytes, --max-call-bytes or --max-message-bytes"
+        "this node has {node_mib} MiB of memory, but needs at least {} MiB: raise its memory limit",
+        MIN_BYTES / MIB
     )]
-    ForSettings { mib: u64, needed_mib: u64 },
+    ForAnyNode { node_mib: u64 },
+    #[error(
+        "this node has {node_mib} MiB of memory, but its settings need at least {needed_mib} MiB: raise its memory \
+         limit, or lower --max-index-bytes, --max-call-bytes or --max-message-bytes"
+    )]
+    ForSettings { node_mib: u64, needed_mib: u64 },
 }
 
 /// Checks that the limits of a configuration fit into the memory of this process.
@@ -39,14 +42,14 @@ pub(crate) fn check(config: &Config) -> Result<(), TooLittleMemory> {
 }
 
 fn check_bytes(node_bytes: u64, configured_bytes: u64) -> Result<(), TooLittleMemory> {
-    let mib = node_bytes / MIB;
+    let node_mib = node_bytes / MIB;
     let needed_bytes = configured_bytes + BASE_BYTES;
     // If both requirements are missed, the error names the higher one.
     if needed_bytes > node_bytes.max(MIN_BYTES) {
-        return Err(TooLittleMemory::ForSettings { mib, needed_mib: needed_bytes.div_ceil(MIB) });
+        return Err(TooLittleMemory::ForSettings { node_mib, needed_mib: needed_bytes.div_ceil(MIB) });
     }
     if node_bytes < MIN_BYTES {
-        return Err(TooLittleMemory::ForAnyNode { mib });
+        return Err(TooLittleMemory::ForAnyNode { node_mib });
     }
     Ok(())
 }
@@ -75,6 +78,7 @@ pub(super) fn default_index_bytes() -> u64 {
 /// Returns the lowest of the machine's memory and the limits of this process's cgroups, in the file system at `root`.
 fn read_lowest_limit(root: &Path) -> Option<u64> {
     let machine = machine_bytes(root)?;
+    // A kernel without cgroups lacks this file.
     let cgroups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     Some(cgroups.lines().filter_map(|line| cgroup_limit(root, line)).fold(machine, u64::min))
 }

@@ -4,6 +4,7 @@
 //! Settings are declared in [tables](table): one for the index service, and one for an [extension] such as the router.
 
 pub mod args;
+mod credential_problems;
 pub mod credentials;
 pub mod extension;
 pub(crate) mod limits;

@@ -9,8 +9,8 @@ use std::path::Path;
 pub(crate) fn check_paths(config: &Config) -> anyhow::Result<()> {
     let settings = &config.settings;
     if let Some(extension) = &config.extension {
-        for (flag, file) in &extension.output_files {
-            check_output_file(file, &settings.data_dir).context(*flag)?;
+        for file in &extension.output_files {
+            check_output_file(&file.path, &settings.data_dir).with_context(|| format!("--{}", file.flag))?;
         }
     }
     if let Some(file) = &settings.addr_file {

@@ -50,6 +50,15 @@ pub struct PolicyFile {
     last_valid: PolicySet,
 }
 
+/// Whether a version of the file can be used.
+#[derive(Copy, Clone, Debug)]
+pub enum Validity {
+    /// The file contains a policy set.
+    Valid,
+    /// The file can't be read or parsed.
+    Invalid,
+}
+
 /// Result of reading the file again.
 #[derive(Debug, PartialEq, Eq)]
 enum Reload {
@@ -83,9 +92,9 @@ impl PolicyFile {
     }
 
     /// Watches the file until the node stops. While this node leads, proposes the file's policy set if it differs from
-    /// the replicated one. Calls `record_validity(is_valid)` for the initial content and for each change.
-    pub async fn run(mut self, node: Node, record_validity: impl Fn(bool), stopping: CancellationToken) {
-        record_validity(true);
+    /// the replicated one. Calls `record_validity` for the initial content and for each change.
+    pub async fn run(mut self, node: Node, record_validity: impl Fn(Validity), stopping: CancellationToken) {
+        record_validity(Validity::Valid);
         let mut ticks = tokio::time::interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while stopping.run_until_cancelled(ticks.tick()).await.is_some() {
@@ -99,11 +108,11 @@ impl PolicyFile {
             match result {
                 Ok(Reload::Unchanged) => {}
                 Ok(Reload::Changed) => {
-                    record_validity(true);
+                    record_validity(Validity::Valid);
                     tracing::info!(file = %self.path.display(), "policy file changed");
                 }
                 Err(error) => {
-                    record_validity(false);
+                    record_validity(Validity::Invalid);
                     tracing::error!(%error, "policy file is invalid, keeping its previous content");
                 }
             }
@@ -194,16 +203,20 @@ mod tests {
         let mut file = PolicyFile::open(path.clone()).unwrap();
         let valid = file.last_valid.clone();
         assert_eq!(file.reload().unwrap(), Reload::Unchanged);
+
         for invalid in ["{", r#"{"version":9}"#] {
             std::fs::write(&path, invalid).unwrap();
             assert!(file.reload().is_err(), "{invalid}");
             assert_eq!(file.reload().unwrap(), Reload::Unchanged);
             assert_eq!(file.last_valid, valid);
         }
+
         std::fs::remove_file(&path).unwrap();
         assert!(file.reload().is_err());
         assert_eq!(file.reload().unwrap(), Reload::Unchanged);
         assert_eq!(file.last_valid, valid);
+
+        // Valid contents take effect again.
         std::fs::write(&path, JSON).unwrap();
         assert_eq!(file.reload().unwrap(), Reload::Changed);
         assert_eq!(file.last_valid, valid);

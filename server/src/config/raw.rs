@@ -39,6 +39,12 @@ pub struct RawSetting {
     pub source: Source,
 }
 
+impl RawSetting {
+    pub(super) fn text_if_set(&self) -> Option<&str> {
+        (!self.text.is_empty()).then_some(self.text.as_str())
+    }
+}
+
 /// Texts of the settings of all tables, by key.
 #[derive(Clone, Debug)]
 pub struct RawSettings(BTreeMap<&'static str, RawSetting>);
@@ -61,9 +67,9 @@ impl RawSettings {
         })
     }
 
-    /// Returns the text of one setting, as in [`RawSetting::text`]. A key that no table has counts as unset.
-    pub(super) fn text(&self, key: &str) -> &str {
-        self.get(key).map_or("", |setting| &setting.text)
+    /// Returns the text of one setting; `None` if it is unset, or if no table has the key.
+    pub(super) fn text(&self, key: &str) -> Option<&str> {
+        self.get(key)?.text_if_set()
     }
 
     /// True if no flag, environment variable or file gives the setting.

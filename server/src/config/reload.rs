@@ -56,6 +56,7 @@ impl Change {
         check_files_for_restart(&wanted, &needs_restart)?;
 
         // The applied values must also be valid together with the old values that stay until a restart.
+        // The error comes from `one_line`, so it has no source to keep.
         let config = running
             .with_values_from(&wanted, &applied)
             .map_err(|error| anyhow!("{error}, until a restart changes {}", keys(&needs_restart).join(", ")))?;
@@ -144,7 +145,7 @@ fn implicitly_unset_key(specs: &[&SettingSpec], running: &RawSettings, wanted: &
         .iter()
         .filter(|spec| spec.reloading == Reloading::UnsetExplicitly)
         .map(|spec| spec.key)
-        .find(|key| wanted.is_default(key) && !running.text(key).is_empty())
+        .find(|key| wanted.is_default(key) && running.text(key).is_some())
 }
 
 /// Names the flag or the environment variable that overrides a setting of the file.

@@ -237,19 +237,28 @@ settings_table! {
     }
 }
 
+/// A port that a setting asks for.
+#[derive(Copy, Clone, Debug)]
+pub struct PortSetting {
+    /// The key of the setting.
+    pub key: &'static str,
+    /// The address to bind.
+    pub addr: SocketAddr,
+}
+
 impl Settings {
     /// True if callers of the gRPC port need a token or a certificate.
     pub(super) fn authenticates_grpc_callers(&self) -> bool {
         self.tenant_token_file.is_some() || self.tls_client_ca_file.is_some()
     }
 
-    /// Returns the ports of the index service, each with the key of its setting.
-    pub fn ports(&self) -> [(&'static str, SocketAddr); 4] {
+    /// Returns the ports of the index service.
+    pub fn ports(&self) -> [PortSetting; 4] {
         [
-            ("grpc_addr", self.grpc_addr),
-            ("http_addr", self.http_addr),
-            ("internal_addr", self.internal_addr),
-            ("node_addr", self.node_addr),
+            PortSetting { key: "grpc_addr", addr: self.grpc_addr },
+            PortSetting { key: "http_addr", addr: self.http_addr },
+            PortSetting { key: "internal_addr", addr: self.internal_addr },
+            PortSetting { key: "node_addr", addr: self.node_addr },
         ]
     }
 }

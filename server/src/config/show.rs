@@ -27,8 +27,8 @@ impl Config {
 
     fn toml_line(&self, spec: &SettingSpec, setting: &RawSetting) -> String {
         let key = spec.key;
-        let is_unset = setting.text.is_empty();
-        let has_default = !(spec.default)().is_empty();
+        let is_unset = setting.text_if_set().is_none();
+        let has_default = spec.default_text().is_some();
         let resolved = self.resolved_text(key);
         let value = toml_literal(resolved.as_deref().unwrap_or(setting.text.as_str()));
         if is_unset && resolved.is_some() {

@@ -19,11 +19,11 @@ pub enum Reloading {
 }
 
 impl Reloading {
-    /// True if a reload may replace the text `old` by `new`. An empty text is how users write "unset".
-    pub(super) fn allows(self, old: &str, new: &str) -> bool {
+    /// True if a reload may replace the text `old` by `new`. An unset setting has no text.
+    pub(super) fn allows(self, old: Option<&str>, new: Option<&str>) -> bool {
         match self {
             Self::Always | Self::UnsetExplicitly => true,
-            Self::WhileSet => !old.is_empty() && !new.is_empty(),
+            Self::WhileSet => old.is_some() && new.is_some(),
             Self::Never => false,
         }
     }
@@ -57,6 +57,11 @@ impl SettingSpec {
     /// The environment variable.
     pub fn variable(&self) -> String {
         format!("PREFIXD_{}", self.key.to_ascii_uppercase())
+    }
+
+    /// The default value as text; `None` if the setting is unset by default.
+    pub(super) fn default_text(&self) -> Option<String> {
+        Some((self.default)()).filter(|text| !text.is_empty())
     }
 
     /// True for booleans, whose flag needs no value.

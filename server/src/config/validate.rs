@@ -4,13 +4,13 @@ use crate::config::Problem;
 use crate::config::args::all_specs;
 use crate::config::extension::{ExtensionSettings, Requirements};
 use crate::config::raw::RawSettings;
-use crate::config::settings::Settings;
+use crate::config::settings::{PortSetting, Settings};
 use prefixd_proto::policy::PolicySource;
 use prefixd_raft::{BootstrapMode, MAX_MEMBERS};
 use std::collections::BTreeSet;
 
 /// Settings that are valid as a whole, with the defaults that depend on other settings.
-pub(super) struct Valid {
+pub(super) struct ValidSettings {
     pub(super) settings: Settings,
     pub(super) extension: Option<Requirements>,
     /// How a node with an empty data directory becomes a member.
@@ -25,7 +25,7 @@ pub(super) fn validate(
     raw: &RawSettings,
     extension: Option<&'static ExtensionSettings>,
     host_name: Option<&str>,
-) -> Result<Valid, Vec<Problem>> {
+) -> Result<ValidSettings, Vec<Problem>> {
     let settings = parse_all(raw, extension)?;
     let mut problems = Vec::new();
     let mut requirements = None;
@@ -54,7 +54,7 @@ pub(super) fn validate(
     if !problems.is_empty() {
         return Err(problems);
     }
-    Ok(Valid { settings, extension: requirements, bootstrap, node_name })
+    Ok(ValidSettings { settings, extension: requirements, bootstrap, node_name })
 }
 
 /// Parses the settings of the index service. Unlike [`Settings::parse`], reports all invalid values of both tables.
@@ -81,7 +81,8 @@ fn check_sizes(settings: &Settings, problems: &mut Vec<Problem>) {
 fn check_addresses(settings: &Settings, extension: Option<&Requirements>, problems: &mut Vec<Problem>) {
     let extension_ports = extension.into_iter().flat_map(|extension| extension.ports.iter().copied());
     let mut seen = BTreeSet::new();
-    for (key, addr) in settings.ports().into_iter().chain(extension_ports) {
+    for PortSetting { key, addr } in settings.ports().into_iter().chain(extension_ports) {
+        // Port 0 never conflicts, because the system chooses a free port.
         if addr.port() != 0 && !seen.insert(addr) {
             problems.push(Problem::new(key, &format!("{addr} is already used by another port of this node")));
         }

@@ -43,9 +43,8 @@ impl WarningCollector {
 
     /// Records the dropped parts of a report.
     pub(super) fn add_drops(&mut self, node: &Node, report: &Report, drops: &DropCounts) {
-        let (tenant, model, replica) = report.ids();
         for (reason, count) in drops.iter() {
-            let producer = self.producer(tenant, model, replica);
+            let producer = self.producer(report.tenant(), report.model(), report.replica());
             self.add(node.record_drops(producer, reason, count));
         }
     }

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tokio::task::JoinError;
 use tokio::time::timeout;
+use tonic::codegen::Bytes;
 
 /// Time limit for calling a peer that doesn't answer status polls. After it, the peer is considered down.
 const SILENT_PEER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -71,12 +72,17 @@ impl AncestorSearch {
         let search = Arc::new(Self { node, lookups, extension: OnceLock::new(), search_lock: Arc::default() });
         let weak = Arc::downgrade(&search);
         search.node.add_call_handler(move |message| {
+            // This handler declines all other calls.
             let request = IndexCall::decode(message).ok()?.find_ancestors?;
-            let search = weak.upgrade()?;
-            let answer = async move { search.find_locally(request).await.into_response().encode_to_vec().into() };
+            let answer = weak.upgrade()?.answer_peer(request);
             Some(answer.into_stream().boxed())
         });
         search
+    }
+
+    async fn answer_peer(self: Arc<Self>, request: FindAncestorsRequest) -> Bytes {
+        let response = self.find_locally(request).await.into_response();
+        response.encode_to_vec().into()
     }
 
     /// Includes the prompts of an extension in later searches. Only the first call has an effect.
@@ -113,13 +119,16 @@ impl AncestorSearch {
         let mut frames = match timeout(limit, self.node.call(peer.node_id, call.encode_to_vec().into())).await {
             Ok(Ok(frames)) => frames,
             Err(_elapsed) if is_running => return NodeResult::Unfinished,
-            Ok(Err(_)) | Err(_) => return NodeResult::Down,
+            Err(_elapsed) => return NodeResult::Down,
+            // The peer is unreachable or refuses calls. The search continues without it, whatever the cause.
+            Ok(Err(_)) => return NodeResult::Down,
         };
         let Ok(Some(frame)) = timeout(SEARCH_TIMEOUT, frames.next()).await else { return NodeResult::Unfinished };
         match FindAncestorsResponse::decode(frame) {
             Ok(response) if response.ancestors.len() == request.orphans.len() => {
                 NodeResult::Finished(response.ancestors)
             }
+            // Neither the empty list of an unfinished search nor an invalid answer rules out other candidates.
             Ok(_) | Err(_) => NodeResult::Unfinished,
         }
     }

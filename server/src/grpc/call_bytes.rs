@@ -104,13 +104,13 @@ impl ByteBudget {
     fn with_held<R>(&self, change: impl FnOnce(&mut Held) -> R) -> R {
         let mut held = self.held.lock();
         let result = change(&mut held);
-        self.metrics.connections.call_bytes.store(held.total() as u64, Relaxed);
+        self.metrics.connections.set_call_bytes(held.total());
         result
     }
 
     /// Counts a rejected message, and returns the status for its call.
     fn reject(&self) -> Status {
-        self.metrics.connections.call_bytes_rejected.fetch_add(1, Relaxed);
+        self.metrics.connections.count_rejected_message();
         Status::resource_exhausted("too many bytes of unfinished calls on this node; try again later")
     }
 }

@@ -40,8 +40,8 @@ pub(super) struct CallSlots {
 }
 
 /// The slots of one call, which are free again when this value is dropped.
-pub(super) enum Slot {
-    Unattributed { _count: Arc<()> },
+pub(super) enum SlotGuard {
+    Unattributed { _reference: Arc<()> },
     Charged { _charge: Charge<Caller> },
 }
 
@@ -61,14 +61,14 @@ impl CallSlots {
     }
 
     /// Takes the slots for a call. Returns `None` if the caller has used up its share.
-    pub(super) fn take(&self, method: Method, caller: Caller) -> Option<Slot> {
+    pub(super) fn take(&self, method: Method, caller: Caller) -> Option<SlotGuard> {
         let charge = match method {
             Method::Health => self.health.charge(caller, 1).or_else(|| self.anonymous.charge(caller, 1)),
             Method::Reflection => self.anonymous.charge(caller, REFLECTION_SLOTS),
             Method::Unknown => self.anonymous.charge(caller, 1),
             Method::StreamCacheEvents | Method::StreamMetrics => self.attributed.charge(caller, RESPONSE_STREAM_SLOTS),
             Method::LookupRoute if self.has_unattributed_slot() => {
-                return Some(Slot::Unattributed { _count: Arc::clone(&self.unattributed) });
+                return Some(SlotGuard::Unattributed { _reference: Arc::clone(&self.unattributed) });
             }
             Method::LookupRoute
             | Method::LookupPDRoute
@@ -81,7 +81,7 @@ impl CallSlots {
             | Method::Heartbeat
             | Method::FindAncestors => self.guaranteed.charge(caller, 1).or_else(|| self.attributed.charge(caller, 1)),
         };
-        Some(Slot::Charged { _charge: charge? })
+        Some(SlotGuard::Charged { _charge: charge? })
     }
 
     /// Threads may race between this check and their clone, which exceeds the maximum by at most one slot each.
@@ -91,8 +91,8 @@ impl CallSlots {
     }
 
     /// Takes a slot for the response to a refused lookup. Returns `None` if the caller has too many unread ones.
-    pub(super) fn take_for_refusal(&self, caller: Caller) -> Option<Slot> {
-        Some(Slot::Charged { _charge: self.refusals.charge(caller, 1)? })
+    pub(super) fn take_for_refusal(&self, caller: Caller) -> Option<SlotGuard> {
+        Some(SlotGuard::Charged { _charge: self.refusals.charge(caller, 1)? })
     }
 }
 

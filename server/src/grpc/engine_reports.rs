@@ -1,8 +1,8 @@
 //! The EngineReports service: registrations, reports and heartbeats of sidecars.
 //!
 //! Each registration of a replica gets a higher *epoch*, and the index ignores reports with another epoch. This module
-//! submits a report, and then derives its result from the replica's epoch in the index. Heartbeats and most empty
-//! reports bypass the Raft log.
+//! submits a report as a delta, and then derives the result from the replica's epoch in the index. Heartbeats and most
+//! empty reports bypass the Raft log.
 //!
 //! Responses name the current *eviction period*. A full index evicts the prompts of the earliest period first.
 
@@ -101,6 +101,8 @@ pub enum Registrant {
 pub type CheckAddress<'a> = &'a (dyn Fn(&str, &str) -> Result<(), BoxError> + Sync);
 
 /// Takes the registrations, reports and heartbeats of engines, from the gRPC port and from within the process.
+///
+/// Its methods use the messages and statuses of gRPC, because the caller in the process stands in for a gRPC client.
 pub struct EngineReporting {
     pub(crate) node: Node,
     pub(crate) health: Arc<HealthSampler>,
@@ -142,7 +144,7 @@ impl EngineReporting {
         match view.engine(&id) {
             Some(summary) if summary.engine.registration.number == number => Ok(wire::RegisterResponse {
                 epoch: summary.engine.epoch,
-                period: self.period(),
+                period: self.period_start_us(),
                 conflict: summary.conflict.unwrap_or_default(),
             }),
             Some(_) if view.epoch_and_cluster_id(&id) != former_epoch_and_cluster => {
@@ -168,10 +170,10 @@ impl EngineReporting {
         };
         let needs_report = self.needs_report(&id, heartbeat.epoch);
         self.index_live.publish_heartbeat(heartbeat);
-        Ok(wire::HeartbeatResponse { needs_report, period: self.period() })
+        Ok(wire::HeartbeatResponse { needs_report, period: self.period_start_us() })
     }
 
-    /// Submits a report, and waits until it is applied.
+    /// Submits the delta of a report, and waits until it is applied.
     ///
     /// # Errors
     /// INVALID_ARGUMENT for an invalid message, or the status of a failed write.
@@ -180,42 +182,43 @@ impl EngineReporting {
         self.metrics.ingest.count_update();
         let has_period = message.period != NO_PERIOD;
         let mut drops = DropCounts::default();
-        let report = engines::report(message, &mut drops);
+        let converted = engines::report(message, &mut drops);
         self.metrics.ingest.count_drops(&drops);
-        let mut report = report?;
-        let id = report.replica_id();
+        let mut delta = converted?;
+        let id = delta.replica_id();
         for (reason, count) in drops.iter() {
             // The response has no field for the returned warning.
             _ = self.node.record_drops(Producer::new(&id.tenant, &id.model, &id.replica, None), reason, count);
         }
-        // An empty report may bypass the log, so this node's count of entries could be stale.
-        let has_changes = !report.is_empty();
-        self.split_off_heartbeat(&id, &mut report);
-        let result = self.submit_report(&id, report).await?;
+        self.split_off_heartbeat(&id, &mut delta);
+        let has_changes = !delta.is_empty();
+        let result = self.submit_delta(&id, delta).await?;
+        // This node's count of entries is known to be current only after a write, and an empty delta may cause none.
         let entries = (has_changes && result == ReportResult::Accepted).then(|| self.node.view().entries_of(&id));
-        let period = if has_period { self.period() } else { NO_PERIOD };
+        let period = if has_period { self.period_start_us() } else { NO_PERIOD };
         Ok(wire::ReportResponse { result: result.into(), period, entries })
     }
 
-    /// Moves the stats of a report into a heartbeat, so that they aren't logged. An empty report is a heartbeat too.
-    fn split_off_heartbeat(&self, id: &ReplicaId, report: &mut EngineDelta) {
-        let stats = report.update.stats.take();
-        if stats.is_some() || report.is_empty() {
-            // The fields that a report lacks keep the values of the last heartbeat. The message carries only
-            // `at_us - current_us`, so two zeros mean that the reports have no delay.
+    /// Moves the stats of a delta into a heartbeat, so that they aren't logged. An empty delta yields a heartbeat too.
+    fn split_off_heartbeat(&self, id: &ReplicaId, delta: &mut EngineDelta) {
+        let stats = delta.update.stats.take();
+        if stats.is_some() || delta.is_empty() {
+            // The fields that a report lacks keep the values of the last heartbeat.
             let last = self.node.view().heartbeat(id).unwrap_or_default();
-            let heartbeat = Heartbeat { epoch: report.epoch, at_us: 0, current_us: 0, stats, ..last };
-            self.index_live.publish_heartbeat(engines::heartbeat_message(id.clone(), &heartbeat));
+            let heartbeat = Heartbeat { epoch: delta.epoch, stats, ..last };
+            let message = engines::heartbeat_message(id.clone(), &heartbeat);
+            // The report has just arrived, so an earlier delay no longer applies.
+            self.index_live.publish_heartbeat(wire::HeartbeatRequest { report_delay_ms: 0, ..message });
         }
     }
 
-    async fn submit_report(&self, id: &ReplicaId, report: EngineDelta) -> Result<ReportResult, Status> {
-        let epoch = report.epoch;
-        if report.is_empty() && !self.needs_report(id, epoch) {
+    async fn submit_delta(&self, id: &ReplicaId, delta: EngineDelta) -> Result<ReportResult, Status> {
+        let epoch = delta.epoch;
+        if delta.is_empty() && !self.needs_report(id, epoch) {
             return Ok(ReportResult::Accepted);
         }
         let min_traced_duration = Duration::ZERO;
-        submit_traced(&self.node, vec![Delta::Engine(Box::new(report))], min_traced_duration).await?;
+        submit_traced(&self.node, vec![Delta::Engine(Box::new(delta))], min_traced_duration).await?;
         Ok(match self.epoch_in_this_cluster(id) {
             Some(current) if current == epoch => ReportResult::Accepted,
             Some(current) if current > epoch => ReportResult::Replaced,
@@ -223,8 +226,8 @@ impl EngineReporting {
         })
     }
 
-    /// True if a report must be logged even without changes. A node without a leader always asks for one, so that the
-    /// write fails and the sidecar moves to another node.
+    /// True if the sidecar must send a report, whose delta is logged even if it is empty. A node without a leader
+    /// always asks for one, so that the write fails and the sidecar moves to another node.
     fn needs_report(&self, id: &ReplicaId, epoch: u64) -> bool {
         self.health.sample().leader_silence() > MAX_LEADER_SILENCE
             || self.epoch_in_this_cluster(id).is_none()
@@ -239,7 +242,7 @@ impl EngineReporting {
     }
 
     /// Start of the current eviction period, in microseconds of cluster time.
-    fn period(&self) -> u64 {
+    fn period_start_us(&self) -> u64 {
         self.node.view().status().period.start_us
     }
 

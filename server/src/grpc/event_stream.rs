@@ -16,7 +16,6 @@ use prefixd_proto::inferencecache::{CacheEvent, StreamEventsRequest};
 use prefixd_raft::EntryChanges;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -69,6 +68,7 @@ impl GrpcContext {
         let mut headers = HeaderMap::new();
         headers.insert(APPLIED_INDEX, applied_index.into());
         headers.insert(STALE_MS, self.node.stale_ms().into());
+        // Hexadecimal digits are always a valid header value.
         if let Ok(cluster) = cluster_id.parse() {
             headers.insert(CLUSTER_HEADER, cluster);
         }
@@ -120,7 +120,7 @@ enum Delivery {
 /// The position of a stream's next event in the log.
 #[derive(Copy, Clone)]
 struct Cursor {
-    /// At least 1.
+    /// At least 1, because a stream starts after the applied index or at a nonzero index from its request.
     log_index: u64,
     /// Number of the log entry's events that precede the position.
     events_read: u32,
@@ -204,17 +204,19 @@ impl EventStream {
         self.cursor = Cursor::after(context.node.applied_index());
         let tenant = self.request.tenant_id.clone();
         let model = self.request.model_id.clone();
-        let mut rest = Some(Listing::new(EntryFilter { tenant, model, ..EntryFilter::default() }));
+        let mut rest = Some(Listing::new(EntryFilter::from_request(tenant, model, String::new())));
         // Waiting for the client uses up its time, and each page earns it `TIME_PER_PAGE`.
         let max_time_left = context.limits.listing_page_timeout;
         let mut time_left = max_time_left;
         while let Some(listing) = rest {
+            // A listing fails only after the apply thread has ended.
             let page = context.node.list(listing).await.map_err(|_| stopping_status())?;
             let began = Instant::now();
             let Ok(delivery) = timeout(time_left, self.send_page(&page)).await else {
                 return Err(Status::resource_exhausted("you read the listing too slowly"));
             };
-            time_left = max_time_left.min(time_left.saturating_sub(began.elapsed()) + TIME_PER_PAGE);
+            let unused = time_left.saturating_sub(began.elapsed());
+            time_left = (unused + TIME_PER_PAGE).min(max_time_left);
             if delivery? == Delivery::MissedChanges {
                 return Ok(Delivery::MissedChanges);
             }
@@ -240,12 +242,12 @@ impl EventStream {
             let mut batch = self.context.node.changes_since(self.cursor.log_index, LOG_ENTRIES_PER_READ);
             if let Some(index) = batch.missing_until {
                 self.cursor = Cursor::after(index);
-                self.context.metrics.connections.events_missed.fetch_add(1, Relaxed);
+                self.context.metrics.connections.count_missed_events();
                 return Ok(Delivery::MissedChanges);
             }
-            batch.entries.retain(|entry| entry.index <= last_index);
-            for entry in &batch.entries {
-                self.send_log_entry(entry).await?;
+            batch.entries.retain(|log_entry| log_entry.index <= last_index);
+            for log_entry in &batch.entries {
+                self.send_log_entry(log_entry).await?;
             }
             // After a short read, the remaining log entries up to `last_index` have no changes.
             if batch.entries.len() < LOG_ENTRIES_PER_READ {
@@ -256,19 +258,19 @@ impl EventStream {
     }
 
     /// Sends the events of a log entry that this stream wants.
-    async fn send_log_entry(&mut self, entry: &EntryChanges) -> Result<(), Status> {
-        let already_read = if entry.index == self.cursor.log_index { self.cursor.events_read } else { 0 };
-        for (position, change) in (1..).zip(entry.sorted()) {
+    async fn send_log_entry(&mut self, log_entry: &EntryChanges) -> Result<(), Status> {
+        let already_read = if log_entry.index == self.cursor.log_index { self.cursor.events_read } else { 0 };
+        for (position, change) in (1..).zip(log_entry.sorted()) {
             if position > already_read && self.is_wanted(change) {
                 let mut event = change_event(change);
                 // A listing can't be resumed, so its events have no position.
                 if !self.is_listing {
-                    event = self.with_position(entry.index, position, event);
+                    event = self.with_position(log_entry.index, position, event);
                 }
                 send(&self.sender, event).await?;
             }
         }
-        self.cursor = Cursor::after(entry.index);
+        self.cursor = Cursor::after(log_entry.index);
         Ok(())
     }
 

@@ -3,7 +3,7 @@
 //! batches of a stream are pipelined; beyond `max_unacked_bytes` the stream is not read, so that flow control slows a
 //! fast producer down.
 //!
-//! A large message is converted in parts, one batch each, so that it never takes more memory than that limit, whatever
+//! A large report is converted in parts, one batch each, so that it never takes more memory than that limit, whatever
 //! it expands to.
 //!
 //! A stream ends early if the node stops or [drains](super::drain) its connection.
@@ -58,7 +58,7 @@ impl Batch {
 
 impl GrpcContext {
     /// Handles one ReportCacheState stream. The first failure ends it; earlier updates may have been applied.
-    pub(super) async fn report(
+    pub(super) async fn report_cache_state(
         &self,
         stream: Streaming<Report>,
         token: CallerToken,
@@ -80,13 +80,13 @@ impl GrpcContext {
                     continue;
                 }
                 // A shutdown doesn't wait for the batches in flight. The status tells the producer to resend them.
-                () = self.stopping.cancelled() => return Err(stopping_status()),
+                () = self.ingest_ended.cancelled() => return Err(stopping_status()),
                 () = drained.cancelled() => break Err(drained_status()),
                 state = reader.fill(&mut batch), if pipeline.has_room() => state,
             };
-            let submission = pipeline.submit(batch).await;
+            let submitted = pipeline.submit(batch).await;
             match state {
-                Ok(StreamState::Open) if submission == Submission::AckedEarly => self.count_accepted_batch(),
+                Ok(StreamState::Open) if submitted == SubmitOutcome::AckedEarly => self.count_accepted_batch(),
                 Ok(StreamState::Open) => {}
                 Ok(StreamState::Finished) => break Ok(()),
                 Err(status) => break Err(status),
@@ -106,8 +106,8 @@ impl GrpcContext {
     }
 
     /// Handles one PublishEvent call.
-    pub(super) async fn publish(&self, event: CacheEvent, mode: AckMode) -> Result<(), Status> {
-        if self.stopping.is_cancelled() {
+    pub(super) async fn publish_event(&self, event: CacheEvent, mode: AckMode) -> Result<(), Status> {
+        if self.ingest_ended.is_cancelled() {
             return Err(stopping_status());
         }
         self.metrics.ingest.count_event();
@@ -138,7 +138,7 @@ struct Pipeline<'a> {
 
 /// What [`Pipeline::submit`] did with a batch.
 #[derive(PartialEq, Eq)]
-enum Submission {
+enum SubmitOutcome {
     Empty,
     AckedEarly,
     InFlight,
@@ -153,18 +153,18 @@ impl<'a> Pipeline<'a> {
         self.in_flight_bytes < self.context.limits.max_unacked_bytes
     }
 
-    async fn submit(&mut self, Batch { deltas, bytes }: Batch) -> Submission {
+    async fn submit(&mut self, Batch { deltas, bytes }: Batch) -> SubmitOutcome {
         if deltas.is_empty() {
-            return Submission::Empty;
+            return SubmitOutcome::Empty;
         }
         yield_for_cancellation().await;
         // Deltas that can't be acknowledged early are handed back.
-        let Err(deltas) = self.context.try_submit_early(deltas, self.mode) else { return Submission::AckedEarly };
+        let Err(deltas) = self.context.try_submit_early(deltas, self.mode) else { return SubmitOutcome::AckedEarly };
         let commit = submit_traced(&self.context.node, deltas, self.trace_threshold);
         self.in_flight.push_back(commit.map_ok(move |_log_index| bytes).boxed());
         self.in_flight_bytes += bytes;
         self.trace_threshold = SLOW_BATCH;
-        Submission::InFlight
+        SubmitOutcome::InFlight
     }
 
     /// Waits for the commit of the oldest batch; `None` if no batch is in flight. Cancel safe.
@@ -177,25 +177,25 @@ impl<'a> Pipeline<'a> {
     }
 }
 
-/// Whether a producer may send more messages.
+/// Whether a producer may send more reports.
 enum StreamState {
     Open,
     Finished,
 }
 
-/// Converts the messages of a ReportCacheState stream to batches.
+/// Converts the reports of a ReportCacheState stream to batches.
 struct ReportReader<'a> {
     context: &'a GrpcContext,
     stream: Streaming<Report>,
     token: CallerToken,
     warnings: WarningCollector,
-    /// A large message whose remaining parts go into the next batches.
+    /// A large report whose remaining parts go into the next batches.
     partial: Option<Report>,
 }
 
 impl ReportReader<'_> {
-    /// Returns the partly converted message, or else the next one of the stream. Cancel safe.
-    async fn next_message(&mut self) -> Result<Option<Report>, Status> {
+    /// Returns the partly converted report, or else the next one of the stream. Cancel safe.
+    async fn next_report(&mut self) -> Result<Option<Report>, Status> {
         if self.partial.is_some() {
             // The conversion takes time, and other connections share the thread.
             tokio::task::yield_now().await;
@@ -204,22 +204,22 @@ impl ReportReader<'_> {
         self.stream.message().await
     }
 
-    /// Waits for a message, and adds it to `batch` together with those that have already arrived. After an error,
+    /// Waits for a report, and adds it to `batch` together with those that have already arrived. After an error,
     /// `batch` holds the preceding updates. Cancel safe.
     async fn fill(&mut self, batch: &mut Batch) -> Result<StreamState, Status> {
-        let mut message = self.next_message().await?;
-        while let Some(report) = message {
+        let mut next = self.next_report().await?;
+        while let Some(report) = next {
             self.add_part(report, batch)?;
             if self.partial.is_some() || batch.is_full() {
                 return Ok(StreamState::Open);
             }
             let Some(arrived) = self.stream.message().now_or_never() else { return Ok(StreamState::Open) };
-            message = arrived?;
+            next = arrived?;
         }
         Ok(StreamState::Finished)
     }
 
-    /// Converts the next part of a message, and keeps the message if more parts remain.
+    /// Converts the next part of a report, and keeps the report if more parts remain.
     fn add_part(&mut self, mut report: Report, batch: &mut Batch) -> Result<(), Status> {
         let GrpcContext { node, metrics, tenants, .. } = self.context;
         tenants.authorize(&self.token, report.tenant(), Right::Report)?;
@@ -228,7 +228,7 @@ impl ReportReader<'_> {
         metrics.ingest.count_drops(&drops);
         self.warnings.add_drops(node, &report, &drops);
         if let Some(update) = update.map_err(decode_failed)? {
-            if let Some(contradiction) = node.view().contradiction(&update) {
+            if let Some(contradiction) = node.view().contradiction_warning(&update) {
                 metrics.ingest.count_contradiction();
                 self.warnings.add(contradiction);
             }

@@ -8,7 +8,6 @@ use parking_lot::Mutex;
 use prefixd_net::caller_usage::CallerUsage;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -137,7 +136,7 @@ impl IngestStreamGuard {
     pub(super) async fn ended_by_node(&self) -> Response<Body> {
         tokio::select! {
             () = self.stream.idle_for(self.streams.idle_timeout) => {
-                self.streams.metrics.connections.streams_idle.fetch_add(1, Relaxed);
+                self.streams.metrics.connections.count_idle_ingest_stream();
                 let status =
                     Status::unavailable("timed out waiting for a complete message; open a new stream to send more");
                 let mut response = status.into_http();
@@ -146,7 +145,7 @@ impl IngestStreamGuard {
                 response
             }
             () = self.stream.replaced.cancelled() => {
-                self.streams.metrics.connections.streams_replaced.fetch_add(1, Relaxed);
+                self.streams.metrics.connections.count_replaced_ingest_stream();
                 Status::resource_exhausted(
                     "this node has reached its limit of streams, and most streams are yours: this stream was closed \
                      to admit another caller",

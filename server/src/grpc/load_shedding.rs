@@ -1,14 +1,14 @@
 //! Layer that checks the tenant token, and limits concurrent calls, their duration and their bytes. Calls without a
-//! valid token or above a limit are refused before their body is read; none are queued. LookupRoute fails open: a
-//! lookup that is refused or too slow gets a normal response with reason TIMEOUT. Health and reflection calls need no
-//! token, and are charged to their connection.
+//! valid token are refused before their body is read. So are calls above a limit, which are *shed* instead of queued.
+//! LookupRoute fails open: a lookup that is shed or too slow gets a normal response with reason TIMEOUT. Health and
+//! reflection calls need no token, and are charged to their connection.
 
 use crate::auth::CallerToken;
 use crate::grpc::GrpcContext;
 use crate::grpc::answers::{self, EncodedAnswer};
 use crate::grpc::call_bytes::RequestBytes;
 use crate::grpc::call_record::CallRecord;
-use crate::grpc::call_slots::Slot;
+use crate::grpc::call_slots::SlotGuard;
 use crate::grpc::caller::Caller;
 use crate::grpc::deadline::HeadersArrived;
 use crate::grpc::drain::Generation;
@@ -47,7 +47,7 @@ pub(super) struct LoadShedding<S> {
 struct Admission {
     method: Method,
     caller: Caller,
-    slot: Slot,
+    slot: SlotGuard,
     /// Set for ReportCacheState.
     ingest_stream: Option<IngestStreamGuard>,
 }
@@ -108,7 +108,7 @@ where
                     response = guard.ended_by_node() => response,
                 },
                 None => match tokio::time::timeout(context.limits.call_timeout, handler).await {
-                    Ok(response) => context.finish_response(method.kind(), response?),
+                    Ok(response) => context.complete_response(method.kind(), response?),
                     Err(_elapsed) => context.timeout_response(method.kind()),
                 },
             };
@@ -165,7 +165,7 @@ impl GrpcContext {
     }
 
     /// Completes the response of a handler, which may have attached its body as an [`EncodedAnswer`].
-    fn finish_response(&self, kind: CallKind, mut response: Response<Body>) -> Response<Body> {
+    fn complete_response(&self, kind: CallKind, mut response: Response<Body>) -> Response<Body> {
         match response.extensions_mut().remove::<EncodedAnswer>() {
             Some(answer) => response.map(|_| answer.into_body()),
             None => self.fail_open(kind, response),
@@ -208,7 +208,7 @@ impl GrpcContext {
         self.metrics.connections.count_timeout(kind);
         match kind {
             CallKind::Lookup => self.lookup_timeout_response(),
-            CallKind::Stream | CallKind::Other => {
+            CallKind::IngestStream | CallKind::Other => {
                 Status::deadline_exceeded("the call exceeded the server's timeout").into_http()
             }
         }

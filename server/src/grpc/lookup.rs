@@ -1,5 +1,7 @@
 //! LookupRoute. A lookup runs on the calling task and takes no lock. The index computes the answer; this module
 //! enforces the deadline, records metrics, and adds the headers that say how current the node is.
+//!
+//! A [`Gate`] is a condition for PREFIX_MATCH. It *refuses* a lookup that doesn't meet it.
 
 use crate::grpc::call_bytes::UnevictableBytes;
 use crate::grpc::caller::Caller;
@@ -7,12 +9,13 @@ use crate::grpc::deadline::{self, LookupTimer};
 use crate::grpc::{CLUSTER_HEADER, GrpcContext};
 use crate::metrics::lookups::LookupOutcome;
 use prefixd_index::limits::RESERVED_TENANT;
-use prefixd_index::{AnswerRef, Gate, LookupRequest, LookupScratch, Prompt, ReplicaDepth, View};
+use prefixd_index::{AnswerRef, Gate, LookupRequest, LookupScratch, Prompt, View};
 use prefixd_proto::codec::decode_failed;
 use prefixd_proto::inferencecache::{LookupRouteRequest, LookupRouteResponse};
 use prefixd_proto::lookup_decoder::LookupDecoder;
 use prefixd_proto::lookups::LookupReply;
 use std::cell::RefCell;
+use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 use tonic::Status;
 use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue};
@@ -33,8 +36,8 @@ const HEADER_CAPACITY: usize = 8;
 #[derive(Copy, Clone)]
 pub(super) struct LookupOptions {
     pub(super) timer: LookupTimer,
-    /// The request's limit on the replicas in the response. As in the API, 0 means no limit.
-    pub(super) max_replicas: u32,
+    /// The request's limit on the replicas in the response, if any.
+    pub(super) max_replicas: Option<NonZeroU32>,
     /// True for an operator's test call, which isn't recorded anywhere.
     pub(super) is_dry_run: bool,
 }
@@ -81,8 +84,8 @@ impl GrpcContext {
         (response, headers)
     }
 
-    /// Answers a lookup from the index. Fails with the *gate*, the check that has refused the lookup, if the tenant is
-    /// reserved or the deadline has passed. The caller must then [finish](Self::finish_lookup) the lookup.
+    /// Answers a lookup from the index. Fails with the refusing gate if the tenant is reserved or the deadline has
+    /// passed. The caller must then [finish](Self::finish_lookup) the lookup.
     fn try_lookup<B: AsRef<[u8]>>(
         &self,
         view: &View,
@@ -141,7 +144,7 @@ impl GrpcContext {
     fn record_matches<B>(&self, request: &LookupRequest<'_, B>, answer: &AnswerRef<'_>) {
         self.access_counts.record(answer.accesses.clone());
         let matched = answer.scores().map(|score| score.matched_tokens).max().unwrap_or(0);
-        self.metrics.lookups.record_tokens(prompt_tokens(request), matched);
+        self.metrics.lookups.record_tokens(prompt_token_count(request), matched);
     }
 
     /// Checks a sample of the lookups for [gaps](crate::gaps).
@@ -152,7 +155,7 @@ impl GrpcContext {
         }
         let depths = view.depths(request, now_us, &self.rank);
         if !depths.is_empty() {
-            self.metrics.lookups.record_sample(depths.iter().any(ReplicaDepth::has_gap));
+            self.metrics.lookups.record_gap_sample(&depths);
             gaps.record(request.tenant, request.model, depths, Instant::now());
         }
     }
@@ -169,7 +172,7 @@ impl GrpcContext {
     fn lookup_headers(&self, applied_index: u64) -> HeaderMap {
         let sample = self.health.sample();
         let mut headers = HeaderMap::with_capacity(HEADER_CAPACITY);
-        headers.insert(CLUSTER, sample.cluster.clone());
+        headers.insert(CLUSTER, sample.cluster_header.clone());
         // The log index reveals how much other tenants write.
         if !self.rank.hides_other_tenants {
             headers.insert(APPLIED_INDEX, applied_index.into());
@@ -185,7 +188,7 @@ impl GrpcContext {
 }
 
 /// Returns the length of the prompt in tokens. A request can state it in three ways, of which the largest counts.
-fn prompt_tokens<B>(request: &LookupRequest<'_, B>) -> i32 {
+fn prompt_token_count<B>(request: &LookupRequest<'_, B>) -> i32 {
     let in_blocks = request.block_token_counts.iter().fold(0, |sum: i32, count| sum.saturating_add(*count));
     // The tokens of the prompt text only stand in for ids that the caller hasn't sent.
     let id_count = match request.prompt {

@@ -72,7 +72,7 @@ impl Method {
     pub(super) fn kind(self) -> CallKind {
         match self {
             Self::LookupRoute => CallKind::Lookup,
-            Self::ReportCacheState => CallKind::Stream,
+            Self::ReportCacheState => CallKind::IngestStream,
             _ => CallKind::Other,
         }
     }

@@ -4,6 +4,7 @@ use crate::auth::ALL_TENANTS;
 use crate::grpc::GrpcContext;
 use crate::grpc::caller::Caller;
 use crate::grpc::streams::{OpenStream, QUEUE_LENGTH, Responses, send, serve};
+use crate::metrics::samples::Sample;
 use prefixd_proto::inferencecache::{Metric, StreamMetricsRequest};
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -49,13 +50,17 @@ async fn send_metrics(
     loop {
         ticks.tick().await;
         for sample in context.samples.latest().await.iter() {
-            let is_wanted = match &names[..] {
-                [] => sample.family.starts_with(DEFAULT_NAME_PREFIX),
-                names => names.iter().any(|name| *name == sample.family || *name == sample.metric.name),
-            };
-            if is_wanted {
+            if is_requested(sample, &names) {
                 send(&sender, sample.metric.clone()).await?;
             }
         }
     }
+}
+
+/// True if the `names` of a request select a sample. In the API, an empty list selects the default metrics.
+fn is_requested(sample: &Sample, names: &[String]) -> bool {
+    if names.is_empty() {
+        return sample.family.starts_with(DEFAULT_NAME_PREFIX);
+    }
+    names.contains(&sample.family) || names.contains(&sample.metric.name)
 }

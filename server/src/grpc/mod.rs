@@ -129,7 +129,7 @@ pub struct GrpcContext {
     limits: FixedLimits,
     max_message_bytes: usize,
     /// Cancelled when the node accepts no more reports. Lookups are answered until the port closes.
-    stopping: CancellationToken,
+    ingest_ended: CancellationToken,
 }
 
 /// Parts of a node that the gRPC server uses.
@@ -174,7 +174,7 @@ impl GrpcContext {
             addresses,
             node: reporting.node.clone(),
             health: Arc::clone(&reporting.health),
-            stopping: reporting.stopping.clone(),
+            ingest_ended: reporting.stopping.clone(),
             extension,
             tokenizers,
             reporting,
@@ -190,10 +190,11 @@ impl GrpcContext {
     /// Adds the headers by which the CLI finds and recognizes the node's other ports. GetCacheState sends them also
     /// when it refuses a token, because operators have no tenant, and each port checks its own credentials.
     fn add_discovery_headers(&self, headers: &mut MetadataMap) {
+        // Both values are printable ASCII, so the conversions succeed.
         if let Ok(addresses) = self.addresses.parse() {
             headers.insert(ADDRESSES_HEADER, addresses);
         }
-        if let Ok(cluster) = self.health.sample().cluster.to_str().unwrap_or_default().parse() {
+        if let Ok(cluster) = self.health.sample().cluster_header.to_str().unwrap_or_default().parse() {
             headers.insert(CLUSTER_HEADER, cluster);
         }
     }
@@ -226,7 +227,7 @@ pub async fn serve(
 
 /// Runs the tasks that all servers share. Never returns, because `rebalance` doesn't.
 async fn run_background_tasks(context: &GrpcContext, update_health: impl Future<Output = ()>) {
-    let count_accesses = context.access_counts.run(context.node.clone(), context.stopping.clone());
+    let count_accesses = context.access_counts.run(context.node.clone(), context.ingest_ended.clone());
     let drain_while_unready = context.drains.run(context.health.readiness());
     tokio::join!(update_health, count_accesses, drain_while_unready, context.rebalance());
 }

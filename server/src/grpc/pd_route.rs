@@ -6,12 +6,13 @@ use crate::config::limits::MAX_TOKEN_IDS;
 use crate::grpc::GrpcContext;
 use prefixd_index::engine::EngineStatus;
 use prefixd_index::overrides::Action;
-use prefixd_index::{LookupRequest, LookupScratch, ReportedStats, View, fingerprint};
+use prefixd_index::{LookupRequest, LookupScratch, RankConfig, ReportedStats, View, fingerprint};
 use prefixd_net::BaseUrl;
 use prefixd_proto::inferencecache::registered_replica::Role;
 use prefixd_proto::inferencecache::{LookupPdRouteRequest, LookupPdRouteResponse};
 use rand::seq::SliceRandom;
 use std::collections::{BTreeSet, HashMap};
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 /// A separate prefill is worth the transfer of its result if at least this many tokens are uncached.
@@ -34,10 +35,9 @@ struct Candidate {
     endpoint: String,
     /// The kind of engine, such as "vllm".
     kind: String,
-    /// A [`Role`], as its number in the API.
-    role: i32,
+    role: Role,
     data_parallel_rank: u32,
-    bootstrap_port: u32,
+    bootstrap_port: Option<NonZeroU32>,
     format: BlockFormat,
     /// Leading tokens of the prompt that the engine has cached. Set by [`fill_cached_tokens`].
     cached_tokens: u32,
@@ -47,11 +47,11 @@ struct Candidate {
 
 impl Candidate {
     fn can_prefill(&self) -> bool {
-        self.role != Role::Decode as i32
+        self.role != Role::Decode
     }
 
     fn can_decode(&self) -> bool {
-        self.role != Role::Prefill as i32
+        self.role != Role::Prefill
     }
 
     /// False for a decode engine of SGLang, which never computes a prompt.
@@ -85,13 +85,7 @@ impl GrpcContext {
         }
         let view = self.node.view();
         let mut candidates = candidates(&view, &request);
-        for Candidate { format, .. } in &mut candidates {
-            // An engine that doesn't know its block size yet registers with 0.
-            if format.block_tokens == 0 {
-                format.block_tokens =
-                    view.block_size(&request.tenant_id, &request.model_id, &format.scheme, &self.rank).tokens;
-            }
-        }
+        fill_block_sizes(&mut candidates, &view, &request, &self.rank);
         fill_cached_tokens(&mut candidates, &view, &request, self.node.now_us());
         // Breaks ties at random.
         candidates.shuffle(&mut rand::rng());
@@ -105,7 +99,7 @@ impl GrpcContext {
             reason_code: if prefill.cached_tokens > 0 { "PREFIX_MATCH" } else { "LOAD" }.into(),
             prefill_address: prefill.endpoint.clone(),
             prefill_data_parallel_rank: prefill.data_parallel_rank,
-            prefill_bootstrap_port: prefill.bootstrap_port,
+            prefill_bootstrap_port: prefill.bootstrap_port.map_or(0, NonZeroU32::get),
             prefill_matched_tokens: prefill.cached_tokens,
             decode_address: decode.endpoint.clone(),
             decode_data_parallel_rank: decode.data_parallel_rank,
@@ -114,11 +108,10 @@ impl GrpcContext {
     }
 }
 
-/// Returns the API's name of the transport that a prefill engine uses by default. `engine` is the kind in its
-/// registration, and `bootstrap_port` is 0 if it has none.
-pub fn transport_hint(engine: &str, bootstrap_port: u32) -> &'static str {
-    match engine {
-        "vllm" if bootstrap_port == 0 => "NIXL",
+/// Returns the API's name of the transport that a prefill engine of this kind uses by default.
+pub fn transport_hint(kind: &str, bootstrap_port: Option<NonZeroU32>) -> &'static str {
+    match kind {
+        "vllm" if bootstrap_port.is_none() => "NIXL",
         "vllm" | "sglang" => "Mooncake",
         _ => "Direct",
     }
@@ -145,6 +138,7 @@ fn candidates(view: &View, request: &LookupPdRouteRequest) -> Vec<Candidate> {
         if id.model != request.model_id || state.status != EngineStatus::Active || !has_adapter {
             return;
         }
+        // The caller couldn't reach an engine without a valid address.
         let Ok(url) = info.address.parse::<BaseUrl>() else { return };
         if drained.contains(&id.replica) || drained.contains(&url.to_string()) {
             return;
@@ -153,9 +147,10 @@ fn candidates(view: &View, request: &LookupPdRouteRequest) -> Vec<Candidate> {
             replica: id.replica.clone(),
             endpoint: format!("{}:{}", url.host(), url.port()),
             kind: info.engine.clone(),
-            role: info.role,
+            // An unknown role excludes neither phase.
+            role: Role::try_from(info.role).unwrap_or(Role::Both),
             data_parallel_rank: info.rank,
-            bootstrap_port: info.bootstrap_port,
+            bootstrap_port: NonZeroU32::new(info.bootstrap_port),
             format: BlockFormat { scheme: info.scheme.clone(), block_tokens: info.block_tokens },
             cached_tokens: 0,
             requests: requests_by_replica.get(id.replica.as_str()).copied().unwrap_or(mean_requests),
@@ -184,6 +179,15 @@ fn drained_engines(view: &View, tenant: &str) -> BTreeSet<String> {
         }
     }
     names
+}
+
+/// Assumes the model's block size for the engines that don't know their own yet, and have registered with 0.
+fn fill_block_sizes(candidates: &mut [Candidate], view: &View, request: &LookupPdRouteRequest, rank: &RankConfig) {
+    for Candidate { format, .. } in candidates {
+        if format.block_tokens == 0 {
+            format.block_tokens = view.block_size(&request.tenant_id, &request.model_id, &format.scheme, rank).tokens;
+        }
+    }
 }
 
 /// Looks up how much of the prompt each candidate has cached. A request without token ids has only the hash of its
@@ -252,7 +256,7 @@ mod tests {
         for (position, (role, cached_tokens, requests)) in rows.iter().copied().enumerate() {
             candidates.push(Candidate {
                 replica: position.to_string(),
-                role: role as i32,
+                role,
                 cached_tokens,
                 requests: requests.into(),
                 ..Candidate::default()
@@ -278,14 +282,11 @@ mod tests {
 
     #[test]
     fn a_decode_engine_of_sglang_never_answers_alone() {
-        let candidates = [Decode, Prefill].map(|role| Candidate {
-            kind: "sglang".into(),
-            role: role as i32,
-            ..Candidate::default()
-        });
+        let candidates =
+            [Decode, Prefill].map(|role| Candidate { kind: "sglang".into(), role, ..Candidate::default() });
         let Choice { prefill, decode } = choose(&candidates, 10).unwrap();
-        assert_eq!(prefill.role, Prefill as i32);
-        assert_eq!(decode.role, Decode as i32);
+        assert_eq!(prefill.role, Prefill);
+        assert_eq!(decode.role, Decode);
         assert!(choose(&candidates[..1], 10).is_none());
     }
 }

@@ -1,6 +1,6 @@
-//! Applies backpressure to a response, and holds the [`Slot`] of its call until all bytes are sent.
+//! Applies backpressure to a response, and holds the [`SlotGuard`] of its call until all bytes are sent.
 
-use crate::grpc::call_slots::Slot;
+use crate::grpc::call_slots::SlotGuard;
 use futures::task::AtomicWaker;
 use hyper::body::{Body as HttpBody, Bytes, Frame};
 use prefixd_net::caller_usage::hold_until_sent;
@@ -25,7 +25,7 @@ struct Call {
     unsent_bytes: AtomicUsize,
     /// Wakes a paused body when a frame has been sent.
     frame_sent: AtomicWaker,
-    _slot: Slot,
+    _slot: SlotGuard,
 }
 
 /// Counts the bytes of a frame as unsent until it is dropped.
@@ -36,7 +36,7 @@ struct UnsentFrame {
 
 impl ChargedBody {
     /// Returns a body with the same frames.
-    pub(super) fn wrap(inner: Body, slot: Slot) -> Body {
+    pub(super) fn wrap(inner: Body, slot: SlotGuard) -> Body {
         let call = Call { unsent_bytes: AtomicUsize::new(0), frame_sent: AtomicWaker::new(), _slot: slot };
         Body::new(Self { inner, call: Arc::new(call) })
     }

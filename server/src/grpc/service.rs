@@ -25,6 +25,7 @@ use prefixd_proto::ingest::Report;
 use prefixd_proto::lookup_decoder::ReceivedLookup;
 use prefixd_proto::server::inference_cache_server::InferenceCache;
 use prefixd_proto::{DRY_RUN_HEADER, lookups};
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Instant;
 use tonic::codegen::http::HeaderMap;
@@ -80,7 +81,7 @@ pub(super) fn authorize<T>(
 
 /// Token of a call. [`crate::grpc::load_shedding`] has authenticated it.
 fn token_of<T>(request: &Request<T>) -> CallerToken {
-    request.extensions().get().copied().unwrap_or_default()
+    request.extensions().get().copied().unwrap_or(CallerToken::ANONYMOUS)
 }
 
 /// Adds the header by which clients prefer fresh nodes. `stale_ms` must be read before the index.
@@ -136,7 +137,7 @@ impl InferenceCache for InferenceCacheService {
         }
 
         let is_dry_run = request.metadata().contains_key(DRY_RUN_HEADER);
-        let options = LookupOptions { timer, max_replicas: message.max_replicas, is_dry_run };
+        let options = LookupOptions { timer, max_replicas: NonZeroU32::new(message.max_replicas), is_dry_run };
         let (mut response, headers) = self.0.lookup(&lookup, options);
         response.token_ids = tokens.unwrap_or_default();
         spans::describe_lookup(message, &response);
@@ -179,7 +180,7 @@ impl InferenceCache for InferenceCacheService {
         let token = token_of(&request);
         let mode = AckMode::of(&request)?;
         let warnings = WarningCollector::new(remote_addr(request.extensions()));
-        self.0.report(request.into_inner(), token, mode, warnings).await.map(Response::new)
+        self.0.report_cache_state(request.into_inner(), token, mode, warnings).await.map(Response::new)
     }
 
     async fn publish_event(&self, request: Request<wire::CacheEvent>) -> Result<Response<wire::Ack>, Status> {
@@ -187,7 +188,7 @@ impl InferenceCache for InferenceCacheService {
         let mode = AckMode::of(&request)?;
         let mut warnings = WarningCollector::new(remote_addr(request.extensions()));
         warnings.check_event(&self.0.node, request.get_ref());
-        self.0.publish(request.into_inner(), mode).await?;
+        self.0.publish_event(request.into_inner(), mode).await?;
         Ok(Response::new(accepted(warnings.finish(&self.0.node))))
     }
 

@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 use prefixd_net::caller_usage::CallerUsage;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -54,7 +53,7 @@ impl OpenStream {
             )));
         }
         open.add(&caller, 1);
-        context.metrics.connections.event_streams.fetch_add(1, Relaxed);
+        context.metrics.connections.begin_response_stream();
         Ok(Self { context: Arc::clone(context), caller })
     }
 }
@@ -62,7 +61,7 @@ impl OpenStream {
 impl Drop for OpenStream {
     fn drop(&mut self) {
         self.context.response_streams.0.lock().remove(&self.caller, 1);
-        self.context.metrics.connections.event_streams.fetch_sub(1, Relaxed);
+        self.context.metrics.connections.end_response_stream();
     }
 }
 
@@ -79,7 +78,7 @@ pub(super) async fn serve<T>(
     let status = tokio::select! {
         () = sender.closed() => return,
         Err(status) = producer => status,
-        () = context.stopping.cancelled() => stopping_status(),
+        () = context.ingest_ended.cancelled() => stopping_status(),
         () = drained.cancelled() => drained_status(),
         status = token_revoked(&open, &tenant) => status,
     };

@@ -136,6 +136,7 @@ async fn metrics(
         MetricsFormat::OpenMetrics => openmetrics,
     };
     let encode = move || format.encode(&loaded.get().expect("checked above").registry);
+    // There is no cause to report: `fmt::Error` has none, and the panic hook logs a panic.
     let Ok(Ok(page)) = pages.run(encode).await else {
         return (StatusCode::INTERNAL_SERVER_ERROR, "could not encode the metrics\n").into_response();
     };

@@ -132,10 +132,10 @@ impl Overviews {
         let overview = Overview {
             node: status.node_name,
             release: status.release,
-            verdict: SummaryText {
+            summary: SummaryText {
                 level: summary.level().to_owned(),
-                title: summary.title().to_owned(),
-                summary: summary.explanation(),
+                title: summary.headline().to_owned(),
+                explanation: summary.explanation(),
                 next_step: summary.next_step().unwrap_or_default(),
             },
             findings: summary.findings().to_vec(),
@@ -213,16 +213,19 @@ fn engine_row(replica: ReplicaStatus, now_us: u64) -> EngineRow {
         Some(EngineStatus::Silent | EngineStatus::Leaving) => None,
         Some(EngineStatus::Active) | None => stats.map(|timed| timed.stats),
     };
-    let (info, conflict) =
-        engine.map(|summary| (summary.engine.registration.info, summary.conflict)).unwrap_or_default();
-    // An unregistered replica has an empty `info`, so its hash scheme is taken from the index.
-    let hash_scheme = if info.scheme.is_empty() { scheme.as_ref().to_owned() } else { info.scheme };
+    let conflict = engine.as_ref().and_then(|summary| summary.conflict.clone());
+    let info = engine.map(|summary| summary.engine.registration.info);
+    let hash_scheme = match &info {
+        Some(info) if !info.scheme.is_empty() => info.scheme.clone(),
+        // Without a registered scheme, the row shows the scheme in the index.
+        _ => scheme.as_deref().unwrap_or_default().to_owned(),
+    };
     EngineRow {
         tenant: id.tenant,
         model: id.model,
         replica: id.replica,
         state: status_name.to_owned(),
-        address: info.address,
+        address: info.map(|info| info.address).unwrap_or_default(),
         hash_scheme,
         running: current_stats.and_then(|stats| stats.load.running_requests),
         waiting: current_stats.and_then(|stats| stats.load.waiting_requests),
@@ -244,7 +247,7 @@ mod tests {
     fn limits_the_engines_and_their_names() {
         let replica = |name: String| ReplicaStatus {
             id: ReplicaId { tenant: "t".into(), model: "m".into(), replica: name },
-            scheme: "vllm".into(),
+            scheme: Some("vllm".into()),
             entries: 1,
             stats: None,
             engine: None,

@@ -27,23 +27,33 @@ const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 const STYLE: &str = include_str!("page/page.css");
 
-/// Path, type and content of the files on the internal port.
-const FILES: [(&str, &str, &str); 9] = [
-    ("/", HTML, include_str!("page/index.html")),
-    ("/page.css", CSS, STYLE),
-    ("/page.js", SCRIPT, include_str!("page/page.js")),
-    ("/index.js", SCRIPT, include_str!("page/index.js")),
-    ("/elements.js", SCRIPT, include_str!("page/elements.js")),
-    ("/charts.js", SCRIPT, include_str!("page/charts.js")),
-    ("/uplot/uPlot.iife.min.js", SCRIPT, include_str!("page/uplot/uPlot.iife.min.js")),
-    ("/uplot/uPlot.min.css", CSS, include_str!("page/uplot/uPlot.min.css")),
-    ("/uplot/LICENSE", TEXT, include_str!("page/uplot/LICENSE")),
+struct File {
+    path: &'static str,
+    content_type: &'static str,
+    content: &'static str,
+}
+
+/// The files on the internal port.
+const FILES: [File; 9] = [
+    File { path: "/", content_type: HTML, content: include_str!("page/index.html") },
+    File { path: "/page.css", content_type: CSS, content: STYLE },
+    File { path: "/page.js", content_type: SCRIPT, content: include_str!("page/page.js") },
+    File { path: "/index.js", content_type: SCRIPT, content: include_str!("page/index.js") },
+    File { path: "/elements.js", content_type: SCRIPT, content: include_str!("page/elements.js") },
+    File { path: "/charts.js", content_type: SCRIPT, content: include_str!("page/charts.js") },
+    File {
+        path: "/uplot/uPlot.iife.min.js",
+        content_type: SCRIPT,
+        content: include_str!("page/uplot/uPlot.iife.min.js"),
+    },
+    File { path: "/uplot/uPlot.min.css", content_type: CSS, content: include_str!("page/uplot/uPlot.min.css") },
+    File { path: "/uplot/LICENSE", content_type: TEXT, content: include_str!("page/uplot/LICENSE") },
 ];
 
 /// Routes of the page on the internal port.
 pub(super) fn overview_routes<S: Clone + Send + Sync + 'static>(loaded: Arc<OnceLock<LoadedNode>>) -> Router<S> {
     let mut routes = Router::new();
-    for (path, content_type, content) in FILES {
+    for File { path, content_type, content } in FILES {
         routes = routes.route(path, get(move || async move { page_response(content_type, content) }));
     }
     let of_extension = move |Path(name): Path<String>| std::future::ready(extension_file(&loaded, &name));
@@ -85,7 +95,7 @@ async fn summary_page(overviews: Arc<Overviews>, headers: HeaderMap) -> Response
         // This port is public, so only /overview on the internal port shows the cause.
         Err(_) => StatusSummary::loading(),
     };
-    let title = summary.title();
+    let title = summary.headline();
     let explanation = summary.public_explanation();
     if !accepts(&headers, "text/html") {
         return page_response(TEXT, format!("{title}\n{explanation}\n"));

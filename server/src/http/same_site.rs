@@ -50,23 +50,31 @@ mod tests {
     use super::*;
     use axum::http::HeaderValue;
 
+    #[derive(PartialEq)]
+    enum Passes {
+        Everywhere,
+        ExceptOnLoopback,
+        Nowhere,
+    }
+
     #[test]
     fn only_programs_and_the_own_page_pass() {
-        for (host, name, value, on_loopback, elsewhere) in [
-            ("127.0.0.1:8081", "accept", "*/*", true, true),
-            ("host.docker.internal:8080", "accept", "*/*", true, true),
-            ("[::1]:8081", "sec-fetch-site", "none", true, true),
-            ("localhost:8081", "origin", "http://localhost:8081", true, true),
-            ("localhost:8081", "origin", "http://localhost:3000", false, false),
-            ("localhost:8081", "origin", "null", false, false),
-            ("localhost:8081", "sec-fetch-site", "cross-site", false, false),
-            ("page.test:8081", "sec-fetch-site", "same-origin", false, true),
+        for (host, name, value, expected) in [
+            ("127.0.0.1:8081", "accept", "*/*", Passes::Everywhere),
+            ("host.docker.internal:8080", "accept", "*/*", Passes::Everywhere),
+            ("[::1]:8081", "sec-fetch-site", "none", Passes::Everywhere),
+            ("localhost:8081", "origin", "http://localhost:8081", Passes::Everywhere),
+            ("localhost:8081", "origin", "http://localhost:3000", Passes::Nowhere),
+            ("localhost:8081", "origin", "null", Passes::Nowhere),
+            ("localhost:8081", "sec-fetch-site", "cross-site", Passes::Nowhere),
+            ("page.test:8081", "sec-fetch-site", "same-origin", Passes::ExceptOnLoopback),
         ] {
             let mut headers = HeaderMap::new();
             headers.insert(HOST, HeaderValue::from_static(host));
             headers.insert(name, HeaderValue::from_static(value));
-            let passes = [[127, 0, 0, 1], [0, 0, 0, 0]].map(|ip| check(&headers, IpAddr::from(ip)).is_ok());
-            assert_eq!(passes, [on_loopback, elsewhere], "{headers:?}");
+            let passes_on = |ip: [u8; 4]| check(&headers, IpAddr::from(ip)).is_ok();
+            assert_eq!(passes_on([127, 0, 0, 1]), expected == Passes::Everywhere, "{headers:?}");
+            assert_eq!(passes_on([0, 0, 0, 0]), expected != Passes::Nowhere, "{headers:?}");
         }
     }
 }

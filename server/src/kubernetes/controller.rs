@@ -132,7 +132,8 @@ impl Controller {
         }
     }
 
-    /// Scans the index, and updates `scans`. Returns `None` if the scan fails.
+    /// Scans the index, and updates `scans`. Returns the totals in the format of GET /snapshot; `None` if the scan
+    /// fails, which is recorded in `failures`.
     async fn scan_index(&self, scans: &mut Scans) -> Option<Document> {
         let view = self.node.view();
         let started = Instant::now();
@@ -211,10 +212,11 @@ async fn patch_status(api: &Api<DynamicObject>, name: &str, status: &Value) -> k
 
 /// Builds a status with the `Ready` condition of a CachePolicy or a CacheTenant.
 fn ready_status(object: &DynamicObject, outcome: &Outcome, now_us: u64) -> Value {
-    let (ready, reason, message) = match outcome {
-        Outcome::Applied { tenant } => ("True", "Applied", format!("in effect for the tenant {tenant}")),
-        Outcome::Invalid { message } => ("False", "Invalid", message.clone()),
-        Outcome::Duplicate { older } => ("False", "Duplicate", format!("{older} is older and has the same tenant")),
+    let ready = if matches!(outcome, Outcome::Applied { .. }) { "True" } else { "False" };
+    let (reason, message) = match outcome {
+        Outcome::Applied { tenant } => ("Applied", format!("in effect for the tenant {tenant}")),
+        Outcome::Invalid { message } => ("Invalid", message.clone()),
+        Outcome::Duplicate { older } => ("Duplicate", format!("{older} is older and has the same tenant")),
     };
     let previous = &object.data["status"]["conditions"][0];
     let transition_time = match previous["lastTransitionTime"].as_str() {

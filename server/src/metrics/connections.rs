@@ -15,7 +15,8 @@ pub enum CallKind {
     /// LookupRoute.
     Lookup,
     /// An ingest stream (ReportCacheState).
-    Stream,
+    #[strum(serialize = "stream")]
+    IngestStream,
     /// Everything else.
     Other,
 }
@@ -34,25 +35,30 @@ pub struct ConnectionCounters {
     running: ByKind,
     shed: ByKind,
     timed_out: ByKind,
-    /// Bytes of large messages that are being received or sent.
-    pub call_bytes: AtomicU64,
-    /// Times that a message would have exceeded --max-call-bytes.
-    pub call_bytes_rejected: AtomicU64,
-    /// Ingest streams that were ended because they were idle.
-    pub streams_idle: AtomicU64,
-    /// Ingest streams that were ended to admit another caller.
-    pub streams_replaced: AtomicU64,
-    /// Open streams of StreamCacheEvents and StreamMetrics.
-    pub event_streams: AtomicU64,
-    /// Times that a reader of StreamCacheEvents was told that it missed events.
-    pub events_missed: AtomicU64,
-    /// Connection limit of the gRPC port, set when the port is served.
-    pub grpc: OnceLock<ConnectionLimiter>,
-    /// Connection limits of the HTTP ports with the values of their `port` label.
-    pub http: OnceLock<[(&'static str, ConnectionLimiter); 2]>,
+    call_bytes: AtomicU64,
+    call_bytes_rejected: AtomicU64,
+    idle_ingest_streams: AtomicU64,
+    replaced_ingest_streams: AtomicU64,
+    response_streams: AtomicU64,
+    events_missed: AtomicU64,
+    // Each limiter is set when its port is served.
+    grpc: OnceLock<ConnectionLimiter>,
+    public_http: OnceLock<ConnectionLimiter>,
+    internal_http: OnceLock<ConnectionLimiter>,
 }
 
 impl ConnectionCounters {
+    /// Exports the connections of the gRPC port. Only the first call has an effect.
+    pub fn register_grpc(&self, limiter: &ConnectionLimiter) {
+        self.grpc.get_or_init(|| limiter.clone());
+    }
+
+    /// Exports the connections of the HTTP ports. Only the first call has an effect.
+    pub fn register_http(&self, public: &ConnectionLimiter, internal: &ConnectionLimiter) {
+        self.public_http.get_or_init(|| public.clone());
+        self.internal_http.get_or_init(|| internal.clone());
+    }
+
     /// Counts a call as running.
     pub fn begin_call(&self, kind: CallKind) {
         self.running[kind as usize].fetch_add(1, Relaxed);
@@ -73,6 +79,41 @@ impl ConnectionCounters {
         self.timed_out[kind as usize].fetch_add(1, Relaxed);
     }
 
+    /// Sets the size of the large messages that are being received or sent.
+    pub fn set_call_bytes(&self, bytes: usize) {
+        self.call_bytes.store(bytes as u64, Relaxed);
+    }
+
+    /// Counts a message that would have exceeded --max-call-bytes.
+    pub fn count_rejected_message(&self) {
+        self.call_bytes_rejected.fetch_add(1, Relaxed);
+    }
+
+    /// Counts an ingest stream that was ended because it was idle.
+    pub fn count_idle_ingest_stream(&self) {
+        self.idle_ingest_streams.fetch_add(1, Relaxed);
+    }
+
+    /// Counts an ingest stream that was ended to admit another caller.
+    pub fn count_replaced_ingest_stream(&self) {
+        self.replaced_ingest_streams.fetch_add(1, Relaxed);
+    }
+
+    /// Counts a stream of StreamCacheEvents or StreamMetrics as open.
+    pub fn begin_response_stream(&self) {
+        self.response_streams.fetch_add(1, Relaxed);
+    }
+
+    /// Counts an open response stream as ended.
+    pub fn end_response_stream(&self) {
+        self.response_streams.fetch_sub(1, Relaxed);
+    }
+
+    /// Counts a notice to a reader of StreamCacheEvents that it has missed events.
+    pub fn count_missed_events(&self) {
+        self.events_missed.fetch_add(1, Relaxed);
+    }
+
     pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         self.encode_connections(encoder)?;
         self.encode_calls(encoder)?;
@@ -82,15 +123,16 @@ impl ConnectionCounters {
     fn encode_connections(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let open = self.grpc.get().map_or(0, ConnectionLimiter::open_count);
         gauge(encoder, "prefixd_grpc_connections", "Open connections on the gRPC port", open as f64)?;
-        let rejected = self.grpc.get().map_or(0, ConnectionLimiter::closed_count);
+        let rejected = self.grpc.get().map_or(0, ConnectionLimiter::closed_at_limit);
         let help = "Connections rejected at --max-connections";
         counter(encoder, "prefixd_grpc_connections_turned_away", help, rejected)?;
 
-        let http = || self.http.get().into_iter().flatten().map(|(port, limiter)| ([("port", *port)], limiter));
+        let ports = [("http", self.public_http.get()), ("internal", self.internal_http.get())];
+        let http = || ports.into_iter().filter_map(|(port, limiter)| Some(([("port", port)], limiter?)));
         let open = http().map(|(port, limiter)| (port, limiter.open_count() as f64));
         gauges(encoder, "prefixd_http_connections", "Open connections on an HTTP port", open)?;
         let help = "Connections closed in favor of new ones at the connection limit of an HTTP port";
-        let closed = http().map(|(port, limiter)| (port, limiter.closed_count()));
+        let closed = http().map(|(port, limiter)| (port, limiter.closed_at_limit()));
         counters(encoder, "prefixd_http_connections_displaced", help, closed)
     }
 
@@ -109,10 +151,10 @@ impl ConnectionCounters {
 
     fn encode_streams(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let help = "Open streams of StreamCacheEvents and StreamMetrics";
-        gauge(encoder, "prefixd_event_streams", help, self.event_streams.load(Relaxed) as f64)?;
+        gauge(encoder, "prefixd_event_streams", help, self.response_streams.load(Relaxed) as f64)?;
         let help = "Times that a reader of StreamCacheEvents was too slow or came too late, and missed events";
         counter(encoder, "prefixd_event_streams_behind", help, self.events_missed.load(Relaxed))?;
-        let ended = [("idle", &self.streams_idle), ("replaced", &self.streams_replaced)];
+        let ended = [("idle", &self.idle_ingest_streams), ("replaced", &self.replaced_ingest_streams)];
         counters_by(encoder, "prefixd_grpc_streams_ended", "Ingest streams that the node ended", "reason", ended)
     }
 }

@@ -7,28 +7,37 @@ use prefixd_net::reload::ReloadCounts;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
 
-pub(super) fn encode_with_reloads(
+pub(super) fn encode_tls(encoder: &mut DescriptorEncoder<'_>, credentials: &Credentials) -> fmt::Result {
+    let tls = f64::from(credentials.grpc.is_some());
+    gauge(encoder, "inferencecache_server_grpc_tls_enabled", "1 when the gRPC port uses TLS", tls)?;
+
+    let expiry = credentials.ports().map(|(name, port)| ([("port", name)], port.expiry_unix_seconds() as f64));
+    let help = "Expiry of the certificate in seconds since the Unix epoch";
+    gauges(encoder, "prefixd_tls_certificate_expiry_timestamp_seconds", help, expiry)?;
+    let failures = credentials.ports().map(|(name, port)| ([("port", name)], port.failed_handshakes()));
+    counters(encoder, "prefixd_tls_handshake_failures", "Failed TLS handshakes", failures)
+}
+
+pub(super) fn encode_reloads(
     encoder: &mut DescriptorEncoder<'_>,
     credentials: &Credentials,
     settings: &SettingsStatus,
 ) -> fmt::Result {
-    let tls = f64::from(credentials.grpc.is_some());
-    gauge(encoder, "inferencecache_server_grpc_tls_enabled", "1 when the gRPC port uses TLS", tls)?;
-
-    let expiry = credentials.ports().map(|(name, port)| ([("port", name)], port.not_after() as f64));
-    let help = "Expiry of the certificate in seconds since the Unix epoch";
-    gauges(encoder, "prefixd_tls_certificate_expiry_timestamp_seconds", help, expiry)?;
-    let failures = credentials.ports().map(|(name, port)| ([("port", name)], port.failed_handshakes()));
-    counters(encoder, "prefixd_tls_handshake_failures", "Failed TLS handshakes", failures)?;
-
     let mut reloads = credentials.reload_counts();
-    reloads.push(ReloadCounts { flag: "config", succeeded: settings.reloads, failed: settings.failures });
-    let reloads = reloads.iter().flat_map(|counts| {
-        [("ok", counts.succeeded), ("error", counts.failed)]
-            .map(|(result, n)| ([("file", counts.flag), ("result", result)], n))
+    reloads.push(ReloadCounts {
+        flag: "config",
+        succeeded: settings.applied_reloads,
+        failed: settings.rejected_reloads,
     });
-    counters(encoder, "prefixd_file_reloads", "Reloads of changed files by result", reloads)?;
+    let mut samples = Vec::new();
+    for counts in &reloads {
+        samples.push(([("file", counts.flag), ("result", "ok")], counts.succeeded));
+        samples.push(([("file", counts.flag), ("result", "error")], counts.failed));
+    }
+    counters(encoder, "prefixd_file_reloads", "Reloads of changed files by result", samples)
+}
 
+pub(super) fn encode_tenant_auth(encoder: &mut DescriptorEncoder<'_>, credentials: &Credentials) -> fmt::Result {
     let results = credentials.tenants.counts().map(|(result, n)| ([("result", result)], n));
     counters(encoder, "prefixd_tenant_auth", "Calls and messages by result of the tenant token check", results)
 }

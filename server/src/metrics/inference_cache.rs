@@ -2,22 +2,22 @@
 //! [`crate::metrics::lookups`].
 
 use crate::metrics::family::{counters, gauge, gauges};
+use crate::metrics::model_labels::ModelPrefixes;
 use crate::metrics::{MAX_LABEL_VALUES, OTHER};
 use prefixd_raft::WriteMetrics;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
 
 pub(super) fn encode(
     encoder: &mut DescriptorEncoder<'_>,
-    prefixes_by_model: &[(Arc<str>, u64)],
+    prefixes_by_model: &[ModelPrefixes],
     writes: &WriteMetrics,
     is_known_tenant: &dyn Fn(&str) -> bool,
 ) -> fmt::Result {
     gauge(encoder, "inferencecache_server_up", "1 while the server is running", 1.0)?;
 
-    let prefixes = prefixes_by_model.iter().map(|(model, count)| ([("model", model.as_ref())], *count as f64));
+    let prefixes = prefixes_by_model.iter().map(|row| ([("model", &*row.model)], row.prefixes as f64));
     // The API fixes this name, although the value counts prefixes.
     gauges(encoder, "inferencecache_index_entries", "Distinct prefixes by model", prefixes)?;
 

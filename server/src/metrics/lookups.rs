@@ -7,7 +7,7 @@ use crate::advice::lookup::gate_label;
 use crate::metrics::family::{self, Buckets, counters_by, histograms};
 use crate::metrics::traffic::{LATENCY_BOUNDS, TrafficTotals};
 use crate::metrics::{MAX_LABEL_BYTES, MAX_LABEL_VALUES, OTHER};
-use prefixd_index::{Gate, Reason};
+use prefixd_index::{Gate, Reason, ReplicaDepth};
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
 use std::sync::Arc;
@@ -57,7 +57,7 @@ struct ModelCounters {
     /// Indexed by gate.
     refusals: [AtomicU64; Gate::ALL.len()],
     /// Indexed by bucket; the last one has no upper bound.
-    latency: [AtomicU64; LATENCY_BOUNDS.len() + 1],
+    calls_by_latency: [AtomicU64; LATENCY_BOUNDS.len() + 1],
     latency_sum_ns: AtomicU64,
 }
 
@@ -77,20 +77,22 @@ impl ModelCounters {
         }
         let seconds = latency.as_secs_f64();
         let bucket = LATENCY_BOUNDS.partition_point(|bound| *bound < seconds);
-        self.latency[bucket].fetch_add(1, Relaxed);
+        self.calls_by_latency[bucket].fetch_add(1, Relaxed);
         self.latency_sum_ns.fetch_add(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX), Relaxed);
     }
 
     fn buckets(&self) -> Buckets {
         let bounds = LATENCY_BOUNDS.into_iter().chain([f64::INFINITY]);
-        let buckets = bounds.zip(&self.latency).map(|(bound, counter)| (bound, counter.load(Relaxed))).collect();
+        let buckets =
+            bounds.zip(&self.calls_by_latency).map(|(bound, counter)| (bound, counter.load(Relaxed))).collect();
         Buckets { buckets, sum_seconds: Duration::from_nanos(self.latency_sum_ns.load(Relaxed)).as_secs_f64() }
     }
 }
 
 impl LookupCounters {
     /// Counts a lookup that was checked for [gaps](crate::gaps).
-    pub(crate) fn record_sample(&self, has_gap: bool) {
+    pub(crate) fn record_gap_sample(&self, depths: &[ReplicaDepth]) {
+        let has_gap = depths.iter().any(ReplicaDepth::has_gap);
         let counter = if has_gap { &self.samples_with_gap } else { &self.complete_samples };
         counter.fetch_add(1, Relaxed);
     }
@@ -121,8 +123,8 @@ impl LookupCounters {
     pub(super) fn traffic(&self) -> TrafficTotals {
         let pinned = self.models.pin();
         let mut totals = TrafficTotals {
-            asked: self.prompt_tokens.load(Relaxed),
-            matched: self.matched_tokens.load(Relaxed),
+            asked_tokens: self.prompt_tokens.load(Relaxed),
+            matched_tokens: self.matched_tokens.load(Relaxed),
             ..TrafficTotals::default()
         };
         for model in pinned.values().map(|model| &**model).chain([&self.other]) {
@@ -131,7 +133,7 @@ impl LookupCounters {
                 totals.lookups += calls;
                 *totals.reason_codes.entry(reason.as_str()).or_default() += calls;
             }
-            for (total, counter) in totals.latency.iter_mut().zip(&model.latency) {
+            for (total, counter) in totals.latency.iter_mut().zip(&model.calls_by_latency) {
                 *total += counter.load(Relaxed);
             }
             for (gate, counter) in Gate::ALL.into_iter().zip(&model.refusals) {

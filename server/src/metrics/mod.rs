@@ -28,7 +28,7 @@ use connections::ConnectionCounters;
 use engine_loads::{EngineLoads, UnplacedShares};
 use ingest::IngestCounters;
 use lookups::LookupCounters;
-use model_labels::ModelLabels;
+use model_labels::{ModelLabels, ModelPrefixes};
 use parking_lot::Mutex;
 use policies::PolicyCounters;
 use prefixd_index::IndexStatus;
@@ -50,9 +50,6 @@ pub const MAX_LABEL_VALUES: usize = 1_000;
 pub const MAX_LABEL_BYTES: usize = 256;
 /// Label value of everything above the limit or unknown to the index.
 pub const OTHER: &str = "other";
-
-/// A model and its number of distinct prefixes.
-type ModelPrefixes = (Arc<str>, u64);
 
 /// Counters that the servers of a node update.
 #[derive(Debug, Default)]
@@ -87,7 +84,7 @@ impl Metrics {
             labels.update(models);
             labels.listed()
         };
-        self.lookups.retain_labeled(|model| labeled.iter().any(|(name, _)| name.as_ref() == model));
+        self.lookups.retain_labeled(|model| labeled.iter().any(|row| row.model.as_ref() == model));
         labeled
     }
 }
@@ -123,7 +120,7 @@ impl Scrape {
             findings: advice::findings::all(&node.admin_status(), &node.polled_members()),
             index,
             engines_with_stats,
-            models: view.models(),
+            models: model_labels::read_models(&view),
             engine_loads: engine_loads::read_loads(&view),
             unplaced_shares: engine_loads::read_unplaced(&view, node.now_us()),
             process: process::read().ok(),
@@ -152,7 +149,9 @@ impl Collector for NodeCollector {
         let labeled = self.metrics.update_model_labels(&scrape.models);
         inference_cache::encode(&mut encoder, &labeled, &scrape.writes, &*scrape.is_known_tenant)?;
         self.metrics.auth.encode(&mut encoder)?;
-        credentials::encode_with_reloads(&mut encoder, &scrape.credentials, &self.metrics.settings.lock())?;
+        credentials::encode_tls(&mut encoder, &scrape.credentials)?;
+        credentials::encode_reloads(&mut encoder, &scrape.credentials, &self.metrics.settings.lock())?;
+        credentials::encode_tenant_auth(&mut encoder, &scrape.credentials)?;
         self.metrics.lookups.encode(&mut encoder)?;
         self.metrics.ingest.encode(&mut encoder)?;
         self.metrics.connections.encode(&mut encoder)?;
@@ -176,7 +175,8 @@ fn encode_live_peers(encoder: &mut DescriptorEncoder<'_>, links: &Links) -> fmt:
 }
 
 fn encode_exported_spans(encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-    let spans = traces::export::span_counts().map(|(result, count)| ([("result", result)], count));
+    let counts = traces::export::span_counts();
+    let spans = [([("result", "ok")], counts.exported), ([("result", "error")], counts.failed)];
     family::counters(encoder, "prefixd_exported_spans", "Spans sent to the OTLP collector", spans)
 }
 

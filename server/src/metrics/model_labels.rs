@@ -2,12 +2,25 @@
 //! room, so that its series drops to 0 instead of disappearing.
 
 use crate::metrics::MAX_LABEL_VALUES;
+use prefixd_index::View;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// A model and its number of distinct prefixes.
+#[derive(Debug, PartialEq)]
+pub(super) struct ModelPrefixes {
+    pub(super) model: Arc<str>,
+    pub(super) prefixes: u64,
+}
+
+/// Returns all models of the index.
+pub(super) fn read_models(view: &View) -> Vec<ModelPrefixes> {
+    view.prefixes_by_model().into_iter().map(|(model, prefixes)| ModelPrefixes { model, prefixes }).collect()
+}
+
 /// Models that have a label.
 #[derive(Debug, Default)]
-pub struct ModelLabels {
+pub(super) struct ModelLabels {
     models: BTreeMap<Arc<str>, ModelLabel>,
     /// Number of scrapes so far, which serves as the clock.
     scrapes: u64,
@@ -21,14 +34,14 @@ struct ModelLabel {
 }
 
 impl ModelLabels {
-    /// Updates the labels with the (model, prefixes) pairs of the index. Above the limit, removes the models that
+    /// Updates the labels with the models in the index. Above the limit, removes the models that
     /// have been absent longest, and then those with the fewest prefixes.
-    pub fn update(&mut self, prefixes_by_model: &[(Arc<str>, u64)]) {
+    pub(super) fn update(&mut self, prefixes_by_model: &[ModelPrefixes]) {
         self.scrapes += 1;
         for label in self.models.values_mut() {
             label.prefixes = 0;
         }
-        for (model, prefixes) in prefixes_by_model {
+        for ModelPrefixes { model, prefixes } in prefixes_by_model {
             self.models.insert(model.clone(), ModelLabel { prefixes: *prefixes, last_seen: self.scrapes });
         }
         let excess = self.models.len().saturating_sub(MAX_LABEL_VALUES);
@@ -40,8 +53,11 @@ impl ModelLabels {
     }
 
     /// Models with their numbers of distinct prefixes, sorted by name.
-    pub fn listed(&self) -> Vec<(Arc<str>, u64)> {
-        self.models.iter().map(|(model, label)| (model.clone(), label.prefixes)).collect()
+    pub(super) fn listed(&self) -> Vec<ModelPrefixes> {
+        self.models
+            .iter()
+            .map(|(model, label)| ModelPrefixes { model: model.clone(), prefixes: label.prefixes })
+            .collect()
     }
 }
 
@@ -49,8 +65,12 @@ impl ModelLabels {
 mod tests {
     use super::*;
 
-    fn held(range: std::ops::Range<u32>) -> Vec<(Arc<str>, u64)> {
-        range.map(|i| (format!("m{i:04}").into(), u64::from(i) + 1)).collect()
+    fn row(model: &str, prefixes: u64) -> ModelPrefixes {
+        ModelPrefixes { model: model.into(), prefixes }
+    }
+
+    fn held(range: std::ops::Range<u32>) -> Vec<ModelPrefixes> {
+        range.map(|i| row(&format!("m{i:04}"), u64::from(i) + 1)).collect()
     }
 
     #[test]
@@ -58,7 +78,7 @@ mod tests {
         let mut labels = ModelLabels::default();
         labels.update(&held(0..2));
         labels.update(&held(1..2));
-        assert_eq!(labels.listed(), [("m0000".into(), 0), ("m0001".into(), 2)]);
+        assert_eq!(labels.listed(), [row("m0000", 0), row("m0001", 2)]);
     }
 
     #[test]
@@ -69,7 +89,7 @@ mod tests {
         labels.update(&held(20..1_005));
         let listed = labels.listed();
         assert_eq!(listed.len(), MAX_LABEL_VALUES);
-        assert_eq!(listed.first().map(|(model, n)| (model.as_ref(), *n)), Some(("m0005", 0)));
+        assert_eq!(listed[0], row("m0005", 0));
         labels.update(&held(0..3_000));
         assert_eq!(labels.listed().len(), MAX_LABEL_VALUES);
     }

@@ -74,8 +74,18 @@ fn encode_log(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::
     gauge(encoder, "prefixd_raft_committed_index", "Highest committed index", status.committed_index as f64)?;
     gauge(encoder, "prefixd_raft_applied_index", "Highest applied index", status.applied_index as f64)?;
     gauge(encoder, "prefixd_raft_apply_lag_entries", "Committed entries that are not applied yet", lag as f64)?;
-    gauge(encoder, "prefixd_raft_snapshot_index", "Index of the newest snapshot", status.snapshot_index as f64)?;
-    gauge(encoder, "prefixd_raft_purged_index", "Highest index removed from the log", status.purged_index as f64)
+    gauge(
+        encoder,
+        "prefixd_raft_snapshot_index",
+        "Index of the newest snapshot",
+        status.snapshot_index.unwrap_or(0) as f64,
+    )?;
+    gauge(
+        encoder,
+        "prefixd_raft_purged_index",
+        "Highest index removed from the log",
+        status.purged_index.unwrap_or(0) as f64,
+    )
 }
 
 fn encode_apply_results(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Result {
@@ -92,7 +102,7 @@ fn encode_apply_results(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus
 fn encode_storage(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, writes: &WriteMetrics) -> fmt::Result {
     let fsync = [([], buckets(&writes.fsync))];
     histograms(encoder, "prefixd_storage_fsync_seconds", "Duration of fdatasync on the log", fsync)?;
-    let pending = status.log_write_pending_us as f64 / 1e6;
+    let pending = status.log_write_pending_us.unwrap_or(0) as f64 / 1e6;
     gauge(encoder, "prefixd_storage_log_write_pending_seconds", "Duration of the current log write so far", pending)?;
     gauge(encoder, "prefixd_storage_log_bytes", "Size of the log on disk", status.log_bytes as f64)?;
     let bytes = status.snapshot_bytes as f64;
@@ -142,7 +152,12 @@ fn encode_index(
     gauge(encoder, "prefixd_index_entries", "Entries in the index", totals.entries as f64)?;
     gauge(encoder, "prefixd_index_prefixes", "Distinct prefixes in the index", totals.prefixes as f64)?;
     gauge(encoder, "prefixd_index_bytes", "Memory of the index", index.bytes as f64)?;
-    gauge(encoder, "prefixd_index_max_entries", "Entries that fit; 0 for no limit", status.max_entries as f64)?;
+    gauge(
+        encoder,
+        "prefixd_index_max_entries",
+        "Entries that fit; 0 for no limit",
+        status.max_entries.unwrap_or(0) as f64,
+    )?;
     gauge(encoder, "prefixd_index_bytes_per_entry", "Memory of an entry", per_entry)?;
     let dead = totals.dead_entries as f64;
     gauge(encoder, "prefixd_index_dead_entries", "Entries of cleared replicas that are not removed yet", dead)?;

@@ -1,5 +1,6 @@
 //! Metrics about the policy file.
 
+use crate::config::policy_file::Validity;
 use crate::metrics::family::counters_by;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
@@ -14,8 +15,11 @@ pub struct PolicyCounters {
 
 impl PolicyCounters {
     /// Counts a newly read version of the file.
-    pub fn record_file(&self, is_valid: bool) {
-        let counter = if is_valid { &self.valid } else { &self.invalid };
+    pub fn record_file(&self, validity: Validity) {
+        let counter = match validity {
+            Validity::Valid => &self.valid,
+            Validity::Invalid => &self.invalid,
+        };
         counter.fetch_add(1, Relaxed);
     }
 

@@ -108,8 +108,8 @@ type Counts = [u64; CallResult::COUNT];
 #[derive(Debug, Default)]
 pub(crate) struct ResultCounters {
     counts: [[AtomicU64; CallResult::COUNT]; KINDS.len()],
-    /// The last caller that received each result; empty if unknown, as in [`CallOutcomes`].
-    last_callers: [[Mutex<String>; CallResult::COUNT]; KINDS.len()],
+    /// The last caller that received each result.
+    last_callers: [[Mutex<Option<String>>; CallResult::COUNT]; KINDS.len()],
 }
 
 impl ResultCounters {
@@ -121,7 +121,7 @@ impl ResultCounters {
     /// Remembers who last received a result. Does nothing under contention, since any caller serves as an example.
     pub(crate) fn set_last_caller(&self, kind: Kind, result: CallResult, caller: String) {
         if let Some(mut last) = self.last_callers[kind as usize][result as usize].try_lock() {
-            *last = caller;
+            *last = Some(caller);
         }
     }
 
@@ -156,7 +156,7 @@ impl ResultCounters {
         }
         if let Some(error) = window.persistent_error() {
             outcomes.code = error.as_str().to_owned();
-            outcomes.caller.clone_from(&self.last_callers[kind as usize][error as usize].lock());
+            outcomes.caller = self.last_callers[kind as usize][error as usize].lock().clone().unwrap_or_default();
         }
         outcomes
     }

@@ -70,10 +70,10 @@ fn collect(registry: &Registry) -> Vec<Sample> {
 /// Converts a page in the Prometheus text format.
 fn parse(page: &str, timestamp_us: i64) -> Vec<Sample> {
     let convert = |sample: metrics_text::Sample<'_>| Sample {
-        family: sample.family.to_owned(),
+        family: sample.family.unwrap_or_default().to_owned(),
         metric: Metric {
             name: sample.name.to_owned(),
-            r#type: sample.kind.to_owned(),
+            r#type: sample.kind.unwrap_or_default().to_owned(),
             labels: sample.labels().map(|(name, value)| (name.to_owned(), value.into_owned())).collect(),
             value: sample.value,
             timestamp_us,

@@ -9,12 +9,10 @@ const NO_FIX: &str = "";
 /// Counts of the reloads, and how the settings file differs from the settings in use.
 #[derive(Debug, Default)]
 pub(crate) struct SettingsStatus {
-    /// Number of successful reloads.
-    pub(crate) reloads: u64,
-    /// Number of rejected reloads.
-    pub(crate) failures: u64,
+    pub(crate) applied_reloads: u64,
+    pub(crate) rejected_reloads: u64,
     /// The message that was logged when the latest content was rejected; `None` if that content was applied.
-    pub(crate) error: Option<String>,
+    pub(crate) rejection: Option<String>,
     /// Keys of the latest valid content that take effect at the next start.
     pub(crate) needs_restart: Vec<&'static str>,
     /// Keys of the latest valid content that have no effect, each with the reason.
@@ -25,8 +23,8 @@ impl SettingsStatus {
     /// Returns findings for the log and the node's status. A rejection is reported alone, because the lists of keys
     /// then describe an earlier content.
     pub(crate) fn findings(&self) -> Vec<Finding> {
-        if let Some(error) = &self.error {
-            let problem = format!("the settings file was rejected, and the previous settings stay in use: {error}");
+        if let Some(reason) = &self.rejection {
+            let problem = format!("the settings file was rejected, and the previous settings stay in use: {reason}");
             return vec![Finding::new(Severity::Degraded, codes::SETTINGS_REJECTED, problem, NO_FIX)];
         }
         let mut findings = Vec::new();

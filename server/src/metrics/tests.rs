@@ -37,7 +37,7 @@ fn render(metrics: &Arc<Metrics>) -> String {
         },
         findings: vec![Finding::new(Severity::Degraded, FILE_REJECTED, "invalid", ""); 2],
         index: IndexStatus::default(),
-        models: vec![("m".into(), 3)],
+        models: vec![ModelPrefixes { model: "m".into(), prefixes: 3 }],
         is_known_tenant: Box::new(|tenant| tenant == "known"),
         credentials: Arc::default(),
         engine_loads: EngineLoads::new(),
@@ -189,14 +189,13 @@ fn limits_the_series_of_100_000_invented_models_and_tenants() {
     names.iter().for_each(|name| lookup(&view, &mut scratch, name));
     let over_quota = names.iter().map(|name| (name.clone(), 1)).collect();
     let evicted = EvictionCounts { over_quota, ..Default::default() };
-    let models = view.models();
     let scrape = move || Scrape {
         engines_with_stats: 0,
         status: NodeStatus::default(),
         writes: WriteMetrics { evictions: evicted.clone(), ..Default::default() },
         findings: Vec::new(),
         index: view.status(),
-        models: models.clone(),
+        models: model_labels::read_models(&view),
         is_known_tenant: Box::new({
             let view = view.clone();
             move |tenant| view.has_tenant(tenant)

@@ -23,13 +23,13 @@ const MICROS_PER_SECOND: f64 = 1e6;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrafficTotals {
     /// Prompt tokens that gateways asked about.
-    pub asked: u64,
-    /// The part of `asked` that a recommended engine was expected to have cached.
-    pub matched: u64,
+    pub asked_tokens: u64,
+    /// The part of `asked_tokens` that a recommended engine was expected to have cached.
+    pub matched_tokens: u64,
     /// Prompt tokens that the engines of an extension have looked up in their caches.
-    pub engines_queried: u64,
-    /// The part of `engines_queried` that the engines found cached.
-    pub engines_found: u64,
+    pub engine_queried_tokens: u64,
+    /// The part of `engine_queried_tokens` that the engines found cached.
+    pub engine_found_tokens: u64,
     /// Number of lookups, with or without a hint.
     pub lookups: u64,
     /// Lookups without a hint (a recommended engine), by human-readable reason.
@@ -169,8 +169,8 @@ fn last_hour(samples: &VecDeque<Sample>, now: &Sample) -> LastHour {
         interval_s: INTERVAL.as_secs(),
         asked: vec![0; missing],
         matched: vec![0; missing],
-        engines_queried: now.totals.engines_queried.saturating_sub(first.engines_queried),
-        engines_found: now.totals.engines_found.saturating_sub(first.engines_found),
+        engines_queried: now.totals.engine_queried_tokens.saturating_sub(first.engine_queried_tokens),
+        engines_found: now.totals.engine_found_tokens.saturating_sub(first.engine_found_tokens),
         lookups: now.totals.lookups.saturating_sub(first.lookups),
         without_hint: increases(&first.without_hint, &now.totals.without_hint),
         reason_codes: increases(&first.reason_codes, &now.totals.reason_codes),
@@ -180,8 +180,8 @@ fn last_hour(samples: &VecDeque<Sample>, now: &Sample) -> LastHour {
     for (position, start) in samples.iter().enumerate() {
         let next = samples.get(position + 1);
         let end = next.unwrap_or(now);
-        hour.asked.push(end.totals.asked.saturating_sub(start.totals.asked));
-        hour.matched.push(end.totals.matched.saturating_sub(start.totals.matched));
+        hour.asked.push(end.totals.asked_tokens.saturating_sub(start.totals.asked_tokens));
+        hour.matched.push(end.totals.matched_tokens.saturating_sub(start.totals.matched_tokens));
         // The current interval may have just begun, and is then too short for a rate.
         let rates = if next.is_some() { start.rates_until(end) } else { last_minute(samples, now) };
         hour.lookups_per_s.push(Some(rates.lookups_per_s));
@@ -316,7 +316,13 @@ mod tests {
 
     fn totals(n: u64) -> TrafficTotals {
         let without_hint = [("rare", n / 2), ("common", n), ("never", 0)].into_iter().collect();
-        TrafficTotals { asked: 100 * n, matched: 50 * n, lookups: 2 * n, without_hint, ..TrafficTotals::default() }
+        TrafficTotals {
+            asked_tokens: 100 * n,
+            matched_tokens: 50 * n,
+            lookups: 2 * n,
+            without_hint,
+            ..TrafficTotals::default()
+        }
     }
 
     #[test]

@@ -42,7 +42,7 @@ impl NodeActivity {
         Self {
             applied_index: status.applied_index,
             entries: index.totals.entries,
-            max_entries: status.max_entries,
+            max_entries: status.max_entries.unwrap_or(0),
             index_bytes: index.bytes,
             snapshot_age_s: status.snapshot_age_seconds,
             disk_free_bytes: status.disk_free_bytes,

@@ -32,8 +32,9 @@ pub struct Overview {
     /// Release of the node.
     pub release: String,
     /// Status summary of the cluster and its engines.
-    pub verdict: SummaryText,
-    /// All findings of this node, the worst first. `verdict` describes the first.
+    #[serde(rename = "verdict")]
+    pub summary: SummaryText,
+    /// All findings of this node, the worst first. `summary` describes the first.
     pub findings: Vec<Finding>,
     /// The members, sorted by name.
     pub nodes: Vec<NodeRow>,
@@ -61,7 +62,8 @@ pub struct SummaryText {
     /// Headline.
     pub title: String,
     /// The problem and what it means.
-    pub summary: String,
+    #[serde(rename = "summary")]
+    pub explanation: String,
     /// Advice; may be empty.
     pub next_step: String,
 }

@@ -7,12 +7,13 @@ use crate::extension::Extension;
 use crate::grpc::engine_reports::EngineReporting;
 use crate::health::HealthSampler;
 use crate::live::Restore;
+use crate::startup::listeners::ExtensionListener;
 use futures::future::BoxFuture;
 use prefixd_net::listener::AcceptPeriod;
 use prefixd_net::port_runtime::PortRuntime;
 use prefixd_raft::Node;
 use prefixd_tokenizer::Tokenizers;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -30,8 +31,8 @@ pub struct Host<'a> {
     pub lifecycle: &'a Lifecycle,
     /// The extension adds its tasks and threads here, so that they end with the node.
     pub tasks: &'a mut Tasks,
-    /// The ports that the extension has asked for, in the same order, each with the key of its setting.
-    pub listeners: Vec<(&'static str, TcpListener)>,
+    /// The ports that the extension has asked for, in the same order.
+    pub listeners: Vec<ExtensionListener>,
     /// The addresses of all ports of the node.
     pub own_ports: Vec<SocketAddr>,
     /// The routes for health checks and metrics, which the extension may also serve on its own ports.

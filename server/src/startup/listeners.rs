@@ -2,6 +2,7 @@
 //! The *extension*, an optional service such as the router, may have ports of its own.
 
 use crate::config::Config;
+use crate::config::settings::PortSetting;
 use crate::config::table::flag_of;
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
@@ -29,33 +30,38 @@ pub(super) struct Port {
 /// Duplicates of the listening sockets, which an upgrade passes to the new process. A port stays open while its
 /// duplicate exists.
 #[derive(Clone, Default)]
-pub(crate) struct Sockets(Vec<(Port, Arc<TcpListener>)>);
+pub(crate) struct Sockets(Vec<Duplicate>);
+
+#[derive(Clone)]
+struct Duplicate {
+    port: Port,
+    socket: Arc<TcpListener>,
+}
 
 impl Sockets {
     /// Pairs each port with the socket that another process has passed for it. The lists must be equally long.
     pub(super) fn from_fds(ports: Vec<Port>, fds: Vec<OwnedFd>) -> Self {
         let sockets = fds.into_iter().map(|fd| Arc::new(TcpListener::from(fd)));
-        Self(ports.into_iter().zip(sockets).collect())
+        Self(ports.into_iter().zip(sockets).map(|(port, socket)| Duplicate { port, socket }).collect())
     }
 
     pub(super) fn ports(&self) -> impl Iterator<Item = &Port> {
-        self.0.iter().map(|(port, _)| port)
+        self.0.iter().map(|duplicate| &duplicate.port)
     }
 
     /// Returns the file descriptors, in the order of [`Self::ports`].
     pub(super) fn fds(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
-        self.0.iter().map(|(_, socket)| socket.as_fd())
+        self.0.iter().map(|duplicate| duplicate.socket.as_fd())
     }
 
     /// Drops the sockets for clients, gateways and producers.
     pub(super) fn close_client_ports(&mut self) {
-        self.0.retain(|(port, _)| NON_CLIENT_PORTS.contains(&port.flag.as_str()));
+        self.0.retain(|duplicate| NON_CLIENT_PORTS.contains(&duplicate.port.flag.as_str()));
     }
 
     fn take(&mut self, wanted: &Port) -> Option<Arc<TcpListener>> {
-        let at = self.0.iter().position(|(port, _)| port == wanted)?;
-        let (_, socket) = self.0.remove(at);
-        Some(socket)
+        let at = self.0.iter().position(|duplicate| duplicate.port == *wanted)?;
+        Some(self.0.remove(at).socket)
     }
 }
 
@@ -70,10 +76,19 @@ pub struct Listeners {
     pub internal: TcpListener,
     /// gRPC between nodes.
     pub node: TcpListener,
-    /// The ports of the extension, each with the key of its setting.
-    pub extension: Vec<(&'static str, TcpListener)>,
+    /// The ports of the extension.
+    pub extension: Vec<ExtensionListener>,
     /// Addresses of all ports.
     pub bound: BoundAddrs,
+}
+
+/// A bound port of the extension.
+#[derive(Debug)]
+pub struct ExtensionListener {
+    /// Key of the port's setting, such as `proxy_addr`.
+    pub key: &'static str,
+    /// The listening socket.
+    pub listener: TcpListener,
 }
 
 /// Addresses of all ports of a node; also the format of --addr-file.
@@ -125,12 +140,12 @@ impl Listeners {
             extension: BTreeMap::new(),
         };
         let mut extension = Vec::new();
-        for (key, addr) in config.extension.iter().flat_map(|extension| &extension.ports) {
+        for PortSetting { key, addr } in config.extension.iter().flat_map(|extension| &extension.ports) {
             let listener = binder.listen(key, *addr)?;
             if let Some(name) = key.strip_suffix("_addr") {
                 bound.extension.insert(name.to_owned(), listener.local_addr()?);
             }
-            extension.push((*key, listener));
+            extension.push(ExtensionListener { key, listener });
         }
         Ok((Self { grpc, http, internal, node, extension, bound }, binder.duplicates))
     }
@@ -138,7 +153,7 @@ impl Listeners {
     /// Returns the addresses of all ports, including those that [`BoundAddrs`] omits.
     pub(super) fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
         let mut all = vec![&self.grpc, &self.http, &self.internal, &self.node];
-        all.extend(self.extension.iter().map(|(_, listener)| listener));
+        all.extend(self.extension.iter().map(|port| &port.listener));
         all.into_iter().map(TcpListener::local_addr).collect()
     }
 }
@@ -162,7 +177,7 @@ impl Binder<'_> {
             None => Arc::new(TcpListener::bind(port.addr)?),
         };
         let listener = socket.try_clone()?;
-        self.duplicates.0.push((port, socket));
+        self.duplicates.0.push(Duplicate { port, socket });
         // Listening again only changes the backlog. The default of 128 is too short for a burst of new clients.
         socket2::SockRef::from(&listener).listen(BACKLOG)?;
         listener.set_nonblocking(true)?;

@@ -97,26 +97,20 @@ async fn run(
         && config.can_rejoin()
     {
         tracing::error!("{}", error_chain(&**error));
-        if try_move_data_dir_aside(config) {
-            return Ok(Ended::MustRejoin);
+        match prefixd_storage::move_aside(&config.settings.data_dir) {
+            Ok(kept) => {
+                tracing::warn!(
+                    kept = %kept.display(),
+                    "moved the rejected data directory aside; restarting to rejoin with an empty one"
+                );
+                return Ok(Ended::MustRejoin);
+            }
+            Err(error) => tracing::error!(%error, "could not move the rejected data directory aside"),
         }
     }
     served?;
     stopped?;
     Ok(Ended::Stopped)
-}
-
-/// Moves a rejected data directory aside, and logs the result. Returns true on success.
-fn try_move_data_dir_aside(config: &Config) -> bool {
-    let moved = prefixd_storage::move_aside(&config.settings.data_dir);
-    match &moved {
-        Ok(kept) => tracing::warn!(
-            kept = %kept.display(),
-            "moved the rejected data directory aside; restarting to rejoin with an empty one"
-        ),
-        Err(error) => tracing::error!(%error, "could not move the rejected data directory aside"),
-    }
-    moved.is_ok()
 }
 
 /// Which process has the node.
@@ -261,6 +255,7 @@ impl<'a> Process<'a> {
     /// Waits for the failed successor to unlock the data directory, then listens for the next one.
     async fn listen_after_failed_upgrade(&mut self) {
         let data_dir = self.config.settings.data_dir.clone();
+        // The task fails only if it panics, which the panic hook logs.
         _ = tokio::task::spawn_blocking(move || wait_until_unlocked(data_dir)).await;
         self.successors = SuccessorListener::listen(self.config).await;
     }
@@ -298,7 +293,9 @@ impl<'a> Process<'a> {
         let former = std::mem::replace(&mut self.running, running);
         // The former instance can't write, so it must stop accepting now, not only when its task first runs.
         former.lifecycle.accepting.hand_over();
-        self.retiring.spawn(former.retire(self.config.stop_timeout(), stop.clone(), None));
+        // Only the last instance waits for the predecessor, in `end`.
+        let predecessor_exit = None;
+        self.retiring.spawn(former.retire(self.config.stop_timeout(), stop.clone(), predecessor_exit));
     }
 
     /// Starts a new instance of the node in this process, with the same ports and the current settings.

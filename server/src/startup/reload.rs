@@ -120,7 +120,7 @@ impl Reloader {
         let Some(read_result) = self.read_settled(&file).await else { return };
         let content = read_result.as_ref().ok().cloned();
         let is_requested = trigger == Trigger::Hangup || content != self.last_content;
-        let was_rejected = self.status.lock().error.is_some();
+        let was_rejected = self.status.lock().rejection.is_some();
         if !is_requested && !was_rejected {
             return;
         }
@@ -131,14 +131,16 @@ impl Reloader {
         };
         match result {
             Ok(change) => self.record_success(change),
-            Err(error) => self.record_rejection(error_chain(&*error), is_requested),
+            // An automatic retry that fails for the same reason isn't counted or logged again.
+            Err(error) if !is_requested && self.is_same_rejection(&error) => {}
+            Err(error) => self.record_rejection(&error),
         }
     }
 
     fn record_success(&self, change: Change) {
         let mut status = self.status.lock();
-        status.reloads += 1;
-        status.error = None;
+        status.applied_reloads += 1;
+        status.rejection = None;
         status.needs_restart = change.needs_restart;
         status.overridden = change.overridden;
         tracing::info!(changed = change.applied.join(", "), "reloaded the settings file");
@@ -147,14 +149,14 @@ impl Reloader {
         }
     }
 
-    /// Counts and logs a rejection, unless an automatic retry has failed for the same reason as before.
-    fn record_rejection(&self, message: String, is_requested: bool) {
+    fn is_same_rejection(&self, error: &anyhow::Error) -> bool {
+        self.status.lock().rejection == Some(error_chain(&**error))
+    }
+
+    fn record_rejection(&self, error: &anyhow::Error) {
         let mut status = self.status.lock();
-        if !is_requested && status.error.as_ref() == Some(&message) {
-            return;
-        }
-        status.failures += 1;
-        status.error = Some(message);
+        status.rejected_reloads += 1;
+        status.rejection = Some(error_chain(&**error));
         for finding in status.findings() {
             tracing::error!("{finding}");
         }

@@ -237,6 +237,7 @@ impl RunningNode {
         if !self.lifecycle.stopping.is_cancelled() {
             self.stopping_since.get_or_init(Instant::now);
             self.lifecycle.stopping.cancel();
+            // If the transfer times out, the other nodes elect a leader after the stop.
             _ = tokio::time::timeout(budget.leadership_transfer, self.node.transfer_leadership()).await;
         }
         let waits_for_clients = self.needs_notice || !self.responses_ended.is_cancelled();
@@ -305,6 +306,7 @@ impl RunningNode {
             self.tasks.servers.abort_all();
         }
         if let Some(extension) = self.extension.clone() {
+            // The task fails only if it panics, which the panic hook logs.
             _ = tokio::task::spawn_blocking(move || extension.flush()).await;
         }
     }
@@ -328,6 +330,7 @@ async fn wait_for_responses(responses_ended: &CancellationToken, predecessor_exi
 }
 
 fn host_name() -> Option<String> {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok().or_else(|| std::env::var("HOSTNAME").ok())?;
+    let from_kernel = std::fs::read_to_string("/proc/sys/kernel/hostname");
+    let name = from_kernel.or_else(|_| std::env::var("HOSTNAME")).ok()?;
     Some(name.trim().to_owned()).filter(|name| !name.is_empty())
 }

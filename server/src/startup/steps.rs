@@ -1,5 +1,5 @@
-//! The steps that start the index service. [`crate::startup::run`] calls them in order, each once, so
-//! setting a `OnceLock` of the metrics cannot fail. The *extension* is an optional service, such as the router.
+//! The steps that start the index service. [`crate::startup::run`] calls them in order, each once.
+//! The *extension* is an optional service, such as the router.
 
 use crate::advice::accuracy;
 use crate::config::credentials::Credentials;
@@ -75,9 +75,7 @@ impl<'a> Startup<'a> {
         // Built twice, so that each port counts its own connections.
         let public_limits = self.config.http_limits();
         let internal_limits = self.config.http_limits();
-        let connections =
-            [("http", public_limits.connections.clone()), ("internal", internal_limits.connections.clone())];
-        _ = self.metrics.connections.http.set(connections);
+        self.metrics.connections.register_http(&public_limits.connections, &internal_limits.connections);
         let public = http::public(Arc::clone(&loaded), Arc::clone(&overviews), settings.http_addr.ip());
         let internal = http::internal::routes(
             Arc::clone(&loaded),
@@ -124,13 +122,13 @@ impl<'a> Startup<'a> {
     }
 
     /// Starts to watch the policy file or the resources in Kubernetes. Returns the record of failed Kubernetes calls,
-    /// which stays empty with any other source.
+    /// which stays empty unless the policies come from Kubernetes.
     pub(super) async fn start_policy_source(&mut self, node: &Node) -> anyhow::Result<Failures> {
         if let Some(file) = self.config.policy_file.clone() {
             let node = node.clone();
             let metrics = Arc::clone(&self.metrics);
             let stopping = self.lifecycle.stopping.clone();
-            let record_validity = move |is_valid| metrics.policies.record_file(is_valid);
+            let record_validity = move |validity| metrics.policies.record_file(validity);
             tokio::spawn(async move { file.run(node, record_validity, stopping).await });
         }
         let failures = Failures::default();
@@ -185,18 +183,14 @@ impl<'a> Startup<'a> {
         });
     }
 
-    /// Lets the Raft node report its recent traffic to the peers that assemble an overview of the cluster.
+    /// Lets the Raft node report its [`NodeActivity`] to the peers that assemble an overview of the cluster.
     fn set_activity_handler(&self, node: &Node, extension: Option<Weak<dyn Extension>>) {
         let metrics = Arc::clone(&self.metrics);
         node.set_activity_handler(move |node: Node| {
             let metrics = Arc::clone(&metrics);
             let extension = extension.as_ref().and_then(Weak::upgrade);
-            let encoding = tokio::task::spawn_blocking(move || {
-                let extension_traffic = extension.map(|extension| extension.last_hour());
-                let activity = NodeActivity::read(&node, &metrics, extension_traffic);
-                serde_json::to_vec(&activity).ok().map(Bytes::from)
-            });
-            // Only a panic, which the panic hook logs, leaves the peer without an answer.
+            let encoding = tokio::task::spawn_blocking(move || encode_activity(&node, &metrics, extension));
+            // The panic hook logs a panic of the task.
             async move { encoding.await.ok().flatten() }.boxed()
         });
     }
@@ -239,11 +233,19 @@ impl<'a> Startup<'a> {
         };
         let context = grpc::GrpcContext::new(self.config, parts);
         let connections = self.config.grpc_connections().with_memory_guard(memory::is_exhausted);
-        _ = self.metrics.connections.grpc.set(connections.clone());
+        self.metrics.connections.register_grpc(&connections);
         let tls = self.credentials.grpc.as_ref().map(PortCertificates::server_tls);
         let draining = self.lifecycle.draining.clone();
         let listener = self.lifecycle.accepting.until(&draining).listener(port);
         self.tasks.servers.spawn(async move { Ok(grpc::serve(context, listener, tls, connections, draining).await?) });
         Ok(())
     }
+}
+
+/// Returns the node's [`NodeActivity`] as JSON. Blocking.
+fn encode_activity(node: &Node, metrics: &Metrics, extension: Option<Arc<dyn Extension>>) -> Option<Bytes> {
+    let extension_traffic = extension.map(|extension| extension.last_hour());
+    let activity = NodeActivity::read(node, metrics, extension_traffic);
+    // Serializing plain data into memory can't fail.
+    serde_json::to_vec(&activity).ok().map(Bytes::from)
 }

@@ -25,11 +25,18 @@ const SLOW_EXPORT: Duration = Duration::from_secs(2);
 
 // Global like the log subscriber, because the exporter outlives a node that restarts within the process.
 static TRACER: OnceLock<SdkTracer> = OnceLock::new();
-static STATUS: Mutex<ExportStatus> = Mutex::new(ExportStatus { exported_spans: 0, failed_spans: 0, problem: None });
+static STATUS: Mutex<ExportStatus> =
+    Mutex::new(ExportStatus { spans: SpanCounts { exported: 0, failed: 0 }, problem: None });
+
+/// Numbers of spans, without those that the SDK's queue has dropped.
+#[derive(Copy, Clone, Debug)]
+pub(crate) struct SpanCounts {
+    pub(crate) exported: u64,
+    pub(crate) failed: u64,
+}
 
 struct ExportStatus {
-    exported_spans: u64,
-    failed_spans: u64,
+    spans: SpanCounts,
     /// Cleared by the next export that succeeds in time.
     problem: Option<Problem>,
 }
@@ -61,6 +68,7 @@ pub(crate) fn start(endpoint_flag: Option<&str>, node_name: &str) -> Option<SdkT
     let provider =
         SdkTracerProvider::builder().with_span_processor(processor).with_resource(resource(node_name)).build();
     opentelemetry::global::set_text_map_propagator(TraceContextPropagator::new());
+    // Only a second call would find the cell set.
     _ = TRACER.set(provider.tracer("prefixd"));
     Some(provider)
 }
@@ -70,10 +78,9 @@ pub(crate) fn tracer() -> Option<&'static SdkTracer> {
     TRACER.get()
 }
 
-/// Returns the number of spans for each result label of the export metric.
-pub(crate) fn span_counts() -> [(&'static str, u64); 2] {
-    let status = STATUS.lock();
-    [("ok", status.exported_spans), ("error", status.failed_spans)]
+/// Returns the number of spans so far, by the result of their export.
+pub(crate) fn span_counts() -> SpanCounts {
+    STATUS.lock().spans
 }
 
 /// Returns a finding if the configuration is invalid, or if the last export failed or was slow.
@@ -154,10 +161,10 @@ impl ExportStatus {
     fn record(&mut self, span_count: u64, took: Duration, result: &OTelSdkResult) {
         let had_problem = self.problem.take().is_some();
         if let Err(error) = result {
-            self.failed_spans += span_count;
+            self.spans.failed += span_count;
             self.problem = Some(Problem::Failed { message: error.to_string() });
         } else {
-            self.exported_spans += span_count;
+            self.spans.exported += span_count;
             if took >= SLOW_EXPORT {
                 self.problem = Some(Problem::Slow { took });
             }

@@ -5,7 +5,7 @@
 
 use opentelemetry_otlp::{OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Protocol};
 use opentelemetry_sdk::trace::{BatchConfig, BatchConfigBuilder};
-use prefixd_net::FlagFile;
+use prefixd_net::{FlagFile, IdentityFiles};
 use std::time::Duration;
 
 const DEFAULT_GRPC_PORT: u16 = 4317;
@@ -24,8 +24,8 @@ pub(super) struct Destination {
     pub(super) protocol: Protocol,
     pub(super) timeout: Duration,
     pub(super) ca: Option<FlagFile>,
-    /// The files of the client's certificate and key, in that order. One without the other is ignored.
-    pub(super) identity: Option<(FlagFile, FlagFile)>,
+    /// The files of the client's certificate and key. One without the other is ignored.
+    pub(super) identity: Option<IdentityFiles>,
 }
 
 impl Destination {
@@ -67,7 +67,7 @@ impl Destination {
             protocol: if is_http { Protocol::HttpBinary } else { Protocol::Grpc },
             timeout: variables.timeout().unwrap_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT),
             ca: variables.file("OTEL_EXPORTER_OTLP_CERTIFICATE"),
-            identity: certificate.zip(key),
+            identity: certificate.zip(key).map(|(cert, key)| IdentityFiles { cert, key }),
         })
     }
 }

@@ -13,7 +13,7 @@ async fn overview(server: &Server) -> Overview {
 async fn counts_the_tokens_and_reasons_of_lookups() {
     let server = Server::start().await;
     let first = overview(&server).await;
-    assert_eq!((first.verdict.level.as_str(), first.engine_count), ("no_hints", 0));
+    assert_eq!((first.summary.level.as_str(), first.engine_count), ("no_hints", 0));
     assert_eq!(first.findings[0].code.name, "no_engines");
     let mut client = server.client().await;
     client.report_cache_state(tokio_stream::iter([update("known", 100)])).await.unwrap();

@@ -1,8 +1,8 @@
 //! TLS on the gRPC port and the internal HTTP port, including certificates that change under load.
 
 use super::*;
-use prefixd_net::FlagFile;
 use prefixd_net::tls::{ClientTls, connector};
+use prefixd_net::{FlagFile, IdentityFiles};
 use prefixd_test_support::certs::{TestCa, TestCertificate, TestFiles};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ pub(super) fn client_tls(files: &TestFiles, ca: &str, own: Option<&TestCertifica
     let source = |flag, path: String| FlagFile { flag, path: PathBuf::from(path) };
     let ca = source("tls-ca", files.write("dial-ca.crt", ca));
     let own = own.map(|own| files.pair("dial", own));
-    let own = own.map(|(cert, key)| (source("tls-cert", cert), source("tls-key", key)));
-    let config = prefixd_net::client_config_from_files(&ca, own.as_ref().map(|(cert, key)| (cert, key))).unwrap();
+    let own = own.map(|(cert, key)| IdentityFiles { cert: source("tls-cert", cert), key: source("tls-key", key) });
+    let config = prefixd_net::client_config_from_files(&ca, own.as_ref()).unwrap();
     Arc::new(move || config.clone())
 }
 
@@ -237,13 +237,10 @@ fn commands_report_an_invalid_certificate_file_with_its_flag() {
 /// Sends GET to the internal HTTP port over TLS. Returns the status line.
 async fn get_from_internal_port(addr: SocketAddr, path: &str, ca: &str) -> Result<String, String> {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let mut stream = prefixd_net::tls::dial(
-        &addr.to_string(),
-        None,
-        prefixd_net::certificates::client_config_from_ca(ca.as_bytes()).unwrap(),
-    )
-    .await
-    .map_err(|e| e.to_string())?;
+    let mut stream =
+        prefixd_net::tls::dial(&addr.to_string(), None, prefixd_net::client_config_from_ca(ca.as_bytes()).unwrap())
+            .await
+            .map_err(|e| e.to_string())?;
     let request =
         format!("GET {path} HTTP/1.1\r\nhost: x\r\nauthorization: Bearer sesame\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.map_err(|e| e.to_string())?;

@@ -4,7 +4,7 @@ use crate::commands::ports::Discovery;
 use crate::error::usage;
 use anyhow::{Result, anyhow, bail, ensure};
 use prefixd_net::tls::{self, ClientTls};
-use prefixd_net::{FlagFile, client_config_from_files};
+use prefixd_net::{FlagFile, IdentityFiles, client_config_from_files};
 use prefixd_proto::admin::StatusRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::call_failure::{CallFailure, ServerPort};
@@ -200,7 +200,7 @@ impl NodeTls {
         let flags = self.flags;
         let cert = FlagFile::optional(flags.cert, self.tls_cert.as_ref());
         let identity = match (cert, FlagFile::optional(flags.key, self.tls_key.as_ref())) {
-            (Some(cert), Some(key)) => Some((cert, key)),
+            (Some(cert), Some(key)) => Some(IdentityFiles { cert, key }),
             (None, None) => None,
             _ => bail!("--{} and --{} must be used together", flags.cert, flags.key),
         };
@@ -208,8 +208,7 @@ impl NodeTls {
             ensure!(identity.is_none() && self.tls_server_name.is_none(), "TLS needs --{}", flags.ca);
             return Ok(None);
         };
-        let identity = identity.as_ref().map(|(cert, key)| (cert, key));
-        Ok(Some(client_config_from_files(&ca, identity)?))
+        Ok(Some(client_config_from_files(&ca, identity.as_ref())?))
     }
 }
 

@@ -166,8 +166,8 @@ pub(super) fn further_findings(overview: &RouterOverview) -> Vec<String> {
 
 /// The whole overview as text.
 pub(super) fn text(overview: &RouterOverview) -> String {
-    let verdict = &overview.index.verdict;
-    let mut text = format!("{}\n{}\n", verdict.title, table::escape(&verdict.summary));
+    let verdict = &overview.index.summary;
+    let mut text = format!("{}\n{}\n", verdict.title, table::escape(&verdict.explanation));
     if !verdict.next_step.is_empty() {
         text += &format!("{}\n", table::escape(&verdict.next_step));
     }

@@ -135,7 +135,7 @@ impl Screen {
     }
 
     fn verdict(&self) -> Text<'_> {
-        let verdict = &self.overview.index.verdict;
+        let verdict = &self.overview.index.summary;
         if let Some(error) = &self.error {
             let mut text = Text::from("✕ No answer; the figures below are stale").red().bold();
             text.extend(error_chain(&**error).lines().map(|line| Line::from(line.to_owned())));
@@ -146,7 +146,7 @@ impl Screen {
             Some(Severity::WritesDown | Severity::Failing) => format!("✕ {}", verdict.title).red(),
             Some(_) => format!("! {}", verdict.title).yellow(),
         };
-        let mut lines = vec![Line::from(title.bold()), Line::from(verdict.summary.as_str())];
+        let mut lines = vec![Line::from(title.bold()), Line::from(verdict.explanation.as_str())];
         lines.extend((!verdict.next_step.is_empty()).then(|| Line::from(verdict.next_step.as_str())));
         let further = rows::further_findings(&self.overview);
         let hidden = further.len().saturating_sub(MAX_FURTHER_FINDINGS);

@@ -1,5 +1,7 @@
 //! Fixed layouts of a backup file: the head of a chunk and the end of the file. Both consist of a magic, little-endian
 //! numbers and a checksum.
+//!
+//! A *chunk* is a [`ChunkHead`], the compressed records, and a [`chunk_checksum`].
 
 use bytes::{Buf, BufMut};
 use xxhash_rust::xxh3::Xxh3;
@@ -14,7 +16,7 @@ pub(super) const CHUNK_BYTES: usize = 512 << 10;
 pub(super) const MAX_RAW_BYTES: usize = CHUNK_BYTES + super::MAX_RECORD_BYTES + LENGTH_BYTES;
 /// Largest chunk after compression, which can make incompressible data slightly longer. The margin is well above
 /// zstd's worst case of 1/256.
-pub(super) const MAX_STORED_BYTES: usize = MAX_RAW_BYTES + MAX_RAW_BYTES / 64 + 1024;
+pub(super) const MAX_COMPRESSED_BYTES: usize = MAX_RAW_BYTES + MAX_RAW_BYTES / 64 + 1024;
 /// Size of the length before each record.
 pub(super) const LENGTH_BYTES: usize = 4;
 
@@ -34,8 +36,8 @@ pub(super) struct ChunkHead {
     pub records: u32,
     /// Bytes before compression.
     pub raw_bytes: u32,
-    /// Bytes in the file.
-    pub stored_bytes: u32,
+    /// Bytes after compression.
+    pub compressed_bytes: u32,
 }
 
 impl ChunkHead {
@@ -46,7 +48,7 @@ impl ChunkHead {
         fields.put_u64_le(self.number);
         fields.put_u32_le(self.records);
         fields.put_u32_le(self.raw_bytes);
-        fields.put_u32_le(self.stored_bytes);
+        fields.put_u32_le(self.compressed_bytes);
         write_trailing_checksum(&mut out);
         out
     }
@@ -59,9 +61,9 @@ impl ChunkHead {
             number: fields.get_u64_le(),
             records: fields.get_u32_le(),
             raw_bytes: fields.get_u32_le(),
-            stored_bytes: fields.get_u32_le(),
+            compressed_bytes: fields.get_u32_le(),
         };
-        if head.raw_bytes as usize > MAX_RAW_BYTES || head.stored_bytes as usize > MAX_STORED_BYTES {
+        if head.raw_bytes as usize > MAX_RAW_BYTES || head.compressed_bytes as usize > MAX_COMPRESSED_BYTES {
             return Err(Damage::ChunkTooLarge { chunk: head.number });
         }
         Ok(head)
@@ -69,10 +71,10 @@ impl ChunkHead {
 }
 
 /// Returns the checksum that follows a chunk. It covers the head and the compressed records.
-pub(super) fn chunk_checksum(head: &[u8; HEAD_BYTES], stored: &[u8]) -> u64 {
+pub(super) fn chunk_checksum(head: &[u8; HEAD_BYTES], compressed: &[u8]) -> u64 {
     let mut hasher = Xxh3::new();
     hasher.update(head);
-    hasher.update(stored);
+    hasher.update(compressed);
     hasher.digest()
 }
 

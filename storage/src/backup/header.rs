@@ -1,11 +1,12 @@
 //! Header of a backup file, an envelope of [`crate::codec`].
 
 use serde::{Deserialize, Serialize};
-use std::io::{self, Read};
+use std::io::Read;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
 use crate::backup::error::{BackupError, Damage};
+use crate::backup::input::read_exact;
 use crate::codec::{self, CodecError, HEADER_BYTES, Magic, OVERHEAD_BYTES};
 use crate::log::LogPos;
 
@@ -15,7 +16,7 @@ const READABLE_VERSIONS: RangeInclusive<u16> = 1..=FORMAT_VERSION;
 const MAGIC: Magic = *b"PFBK";
 const BODY_LIMIT_BYTES: usize = 1 << 20;
 
-/// Description of a backup.
+/// Description of a backup. The order of the fields is part of the file format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupHeader {
     /// Cluster of the backup.
@@ -65,7 +66,8 @@ impl BackupHeader {
             other => BackupError::damaged(path, 0, Damage::Header(other)),
         };
         if let Err(CodecError::UnsupportedVersion { .. }) = codec::check_header(MAGIC, READABLE_VERSIONS, &bytes) {
-            // Only the checksum reveals a damaged version. If it can't be read, the version is reported as it is.
+            // The check below needs the whole envelope to tell a damaged version from a later one. A read error is
+            // ignored, because the length means nothing if a later version has changed the layout.
             let claimed_bytes = bytes.first_chunk::<HEADER_BYTES>().map_or(HEADER_BYTES, codec::envelope_bytes);
             bytes.resize(claimed_bytes.min(BODY_LIMIT_BYTES + OVERHEAD_BYTES), 0);
             _ = input.read_exact(&mut bytes[HEADER_BYTES..]);
@@ -81,19 +83,4 @@ impl BackupHeader {
             codec::decode_within(MAGIC, READABLE_VERSIONS, &bytes, BODY_LIMIT_BYTES).map_err(to_backup_error)?;
         Ok((header, bytes))
     }
-}
-
-/// Like [`Read::read_exact`], but a [`BackupError::Truncated`] says where the file ends. `at` is the current offset of
-/// `input` in the file.
-pub(super) fn read_exact(input: &mut impl Read, buffer: &mut [u8], path: &Path, at: u64) -> Result<(), BackupError> {
-    let mut filled = 0;
-    while filled < buffer.len() {
-        match input.read(&mut buffer[filled..]) {
-            Ok(0) => return Err(BackupError::Truncated { path: path.to_owned(), bytes: at + filled as u64 }),
-            Ok(read) => filled += read,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(source) => return Err(BackupError::Io { path: path.to_owned(), source }),
-        }
-    }
-    Ok(())
 }

@@ -7,6 +7,7 @@
 mod chunk;
 mod error;
 mod header;
+mod input;
 mod reader;
 mod writer;
 

@@ -11,7 +11,7 @@ use zstd::bulk::Decompressor;
 
 use crate::backup::chunk::{CHUNK_MAGIC, ChunkHead, END_BYTES, END_MAGIC, HEAD_BYTES, LENGTH_BYTES, chunk_checksum};
 use crate::backup::error::{BackupError, Damage};
-use crate::backup::header::read_exact;
+use crate::backup::input::read_exact;
 use crate::backup::{BackupEnd, BackupHeader};
 use crate::codec::{CHECKSUM_BYTES, MAGIC_BYTES, Magic, verify_checksum};
 
@@ -95,15 +95,15 @@ impl<R: Read> BackupReader<R> {
             }
             self.read_chunk_or_end()?;
         }
-        let chunk_end = self.totals.file_bytes;
+        let after_chunk = self.totals.file_bytes;
         let chunk = self.totals.chunks - 1;
         let Some(record) = first_record(&self.raw[self.raw_offset..]) else {
-            return Err(self.damaged(chunk_end, Damage::RecordBeyondChunk { chunk }));
+            return Err(self.damaged(after_chunk, Damage::RecordBeyondChunk { chunk }));
         };
         self.raw_offset += LENGTH_BYTES + record.len();
         self.records_left -= 1;
         if self.records_left == 0 && self.raw_offset != self.raw.len() {
-            return Err(self.damaged(chunk_end, Damage::BytesAfterRecords { chunk }));
+            return Err(self.damaged(after_chunk, Damage::BytesAfterRecords { chunk }));
         }
         Ok(Some(record))
     }
@@ -128,12 +128,12 @@ impl<R: Read> BackupReader<R> {
             return Err(self.damaged(at, Damage::ChunkOutOfOrder { chunk, expected: self.totals.chunks }));
         }
 
-        let mut after_head = vec![0; head.stored_bytes as usize + CHECKSUM_BYTES];
+        let mut after_head = vec![0; head.compressed_bytes as usize + CHECKSUM_BYTES];
         self.read_exact(&mut after_head, at + HEAD_BYTES as u64)?;
         self.file_hasher.update(&head_bytes);
         self.file_hasher.update(&after_head);
         self.totals.file_bytes += (HEAD_BYTES + after_head.len()) as u64;
-        let (compressed, mut checksum) = after_head.split_at(head.stored_bytes as usize);
+        let (compressed, mut checksum) = after_head.split_at(head.compressed_bytes as usize);
         verify_checksum(chunk_checksum(&head_bytes, compressed), checksum.get_u64_le())
             .map_err(|source| self.damaged(at, Damage::ChunkChecksum { chunk, source }))?;
 

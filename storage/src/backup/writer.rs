@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use crate::backup::chunk::{CHUNK_BYTES, ChunkHead, END_BYTES, MAX_STORED_BYTES, chunk_checksum};
+use crate::backup::chunk::{CHUNK_BYTES, ChunkHead, END_BYTES, MAX_COMPRESSED_BYTES, chunk_checksum};
 use crate::backup::error::BackupError;
 use crate::backup::{BackupEnd, BackupHeader, MAX_RECORD_BYTES};
 use xxhash_rust::xxh3::Xxh3;
@@ -21,7 +21,7 @@ pub struct BackupWriter<W> {
     /// Records of the current chunk, each after its length.
     raw: Vec<u8>,
     /// Number of records in `raw`.
-    raw_records: u32,
+    chunk_record_count: u32,
     /// Counts of everything that was written so far. The checksum is set at the end.
     totals: BackupEnd,
 }
@@ -38,9 +38,10 @@ impl<W: Write> BackupWriter<W> {
             file_hasher: Xxh3::new(),
             compressor: Compressor::new(ZSTD_LEVEL).map_err(BackupError::io(path))?,
             raw: Vec::with_capacity(CHUNK_BYTES),
-            raw_records: 0,
+            chunk_record_count: 0,
             totals: BackupEnd::default(),
         };
+        // Encoding fails only for an oversized header, which then counts as a failed write.
         let header = header.encode().map_err(io::Error::other).map_err(BackupError::io(path))?;
         writer.write(&header)?;
         Ok(writer)
@@ -56,7 +57,7 @@ impl<W: Write> BackupWriter<W> {
         }
         self.raw.extend_from_slice(&(record.len() as u32).to_le_bytes());
         self.raw.extend_from_slice(record);
-        self.raw_records += 1;
+        self.chunk_record_count += 1;
         if self.raw.len() >= CHUNK_BYTES { self.write_chunk() } else { Ok(()) }
     }
 
@@ -65,7 +66,7 @@ impl<W: Write> BackupWriter<W> {
     /// # Errors
     /// The output can't be written.
     pub fn finish(mut self) -> Result<(W, BackupEnd), BackupError> {
-        if self.raw_records > 0 {
+        if self.chunk_record_count > 0 {
             self.write_chunk()?;
         }
         // The end counts towards the file's size but not its checksum, so it bypasses `Self::write`.
@@ -77,25 +78,25 @@ impl<W: Write> BackupWriter<W> {
     }
 
     fn write_chunk(&mut self) -> Result<(), BackupError> {
-        let stored = self.compressor.compress(&self.raw).map_err(BackupError::io(&self.path))?;
-        if stored.len() > MAX_STORED_BYTES {
-            return Err(BackupError::TooLarge { bytes: stored.len(), limit: MAX_STORED_BYTES });
+        let compressed = self.compressor.compress(&self.raw).map_err(BackupError::io(&self.path))?;
+        if compressed.len() > MAX_COMPRESSED_BYTES {
+            return Err(BackupError::TooLarge { bytes: compressed.len(), limit: MAX_COMPRESSED_BYTES });
         }
         let head = ChunkHead {
             number: self.totals.chunks,
-            records: self.raw_records,
+            records: self.chunk_record_count,
             raw_bytes: self.raw.len() as u32,
-            stored_bytes: stored.len() as u32,
+            compressed_bytes: compressed.len() as u32,
         }
         .encode();
         self.write(&head)?;
-        self.write(&stored)?;
-        self.write(&chunk_checksum(&head, &stored).to_le_bytes())?;
+        self.write(&compressed)?;
+        self.write(&chunk_checksum(&head, &compressed).to_le_bytes())?;
         self.totals.chunks += 1;
-        self.totals.records += u64::from(self.raw_records);
+        self.totals.records += u64::from(self.chunk_record_count);
         self.totals.raw_bytes += self.raw.len() as u64;
         self.raw.clear();
-        self.raw_records = 0;
+        self.chunk_record_count = 0;
         Ok(())
     }
 

@@ -1,29 +1,13 @@
 //! Moves the files of a damaged data directory into a subdirectory, which also works if the directory is a mount point.
-//! Also measures those files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::{
-    DataDirError, DirProblem, IDENTITY_FILE_NAME, PEER_DISKS_FILE_NAME, PROMISE_FILE_NAME, SNAPSHOTS_DIR_NAME,
-    take_lock,
-};
+use super::{DataDirError, DirProblem, NODE_FILE_NAMES, take_lock};
 use crate::atomic_file::sync_dir;
-use crate::log::{STORE_FILE_NAME, WITNESS_FILE_NAME};
 
 /// Names of the subdirectories. Nothing deletes them, so their number is limited.
 const DAMAGED_DIR_NAMES: [&str; 3] = ["damaged-1", "damaged-2", "damaged-3"];
-
-/// The files of a node in the order in which they are moved. The identity is last, so that a directory is refused as
-/// incomplete after an interruption, and not taken for a new one.
-const NODE_FILE_NAMES: [&str; 6] = [
-    WITNESS_FILE_NAME,
-    STORE_FILE_NAME,
-    SNAPSHOTS_DIR_NAME,
-    PROMISE_FILE_NAME,
-    PEER_DISKS_FILE_NAME,
-    IDENTITY_FILE_NAME,
-];
 
 /// Moves the files of a node aside, so that the directory counts as unused. Returns where they are now.
 ///
@@ -52,19 +36,4 @@ pub fn move_damaged_files(data_dir: &Path) -> Result<PathBuf, DataDirError> {
 /// Counts the subdirectories that [`move_damaged_files`] has created. Blocks on the file system.
 pub fn count_damaged_dirs(data_dir: &Path) -> u64 {
     DAMAGED_DIR_NAMES.iter().filter(|name| data_dir.join(name).exists()).count() as u64
-}
-
-/// Returns the size of the files that a node reads at its start. Blocks on the file system.
-pub fn stored_bytes(data_dir: &Path) -> u64 {
-    NODE_FILE_NAMES.iter().map(|name| tree_bytes(&data_dir.join(name))).sum()
-}
-
-/// Returns the size of a file, or of all files below a directory. Missing and unreadable files are skipped.
-fn tree_bytes(path: &Path) -> u64 {
-    let Ok(metadata) = fs::symlink_metadata(path) else { return 0 };
-    if !metadata.is_dir() {
-        return metadata.len();
-    }
-    let Ok(entries) = fs::read_dir(path) else { return 0 };
-    entries.flatten().map(|entry| tree_bytes(&entry.path())).sum()
 }

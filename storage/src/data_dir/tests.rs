@@ -18,7 +18,7 @@ fn options(store_uuid: u128) -> LogOptions {
 fn used_dir() -> tempfile::TempDir {
     let home = tempfile::tempdir().unwrap();
     let mut dir = DataDir::open(home.path()).unwrap();
-    assert!(dir.presence().is_fresh());
+    assert!(dir.presence().is_unused());
     dir.create(&identity(), &options(UUID)).unwrap();
     let (found, log) = dir.load(options).unwrap();
     assert_eq!(found, Identity { incarnation: 1, ..identity() });
@@ -93,7 +93,7 @@ fn repeats_an_interrupted_creation() {
             _ => {}
         }
         let mut dir = DataDir::open(home.path()).unwrap();
-        assert!(dir.presence().is_fresh());
+        assert!(dir.presence().is_unused());
         assert!(matches!(dir.load(options), Err(DataDirError::WrongState { .. })));
         dir.create(&identity(), &options(UUID)).unwrap();
         dir.load(options).unwrap();
@@ -135,7 +135,7 @@ fn repeats_a_creation_that_failed_at_any_write() {
         }
         drop(dir);
         let mut dir = DataDir::open(home.path()).unwrap();
-        assert!(dir.presence().is_fresh(), "after {stops} changes");
+        assert!(dir.presence().is_unused(), "after {stops} changes");
         dir.create(&identity(), &options(UUID)).unwrap();
         dir.load(options).unwrap();
         stops += 1;

@@ -7,7 +7,7 @@ use crate::log::{LogPos, LogRecord};
 
 /// The last records of the log, without a gap.
 ///
-/// Records are dropped from the front once they are durable. That is decided by the operation that appended a record,
+/// Records are dropped from the front once they are durable. That is decided by the change that appended a record,
 /// not by its index: after a truncation the same index is written again.
 #[derive(Default)]
 pub(super) struct RecordCache {
@@ -16,14 +16,14 @@ pub(super) struct RecordCache {
     bytes: usize,
     /// Size above which durable records are dropped.
     limit_bytes: usize,
-    /// Operations with a lower number are durable.
-    first_pending_op: u64,
+    /// Changes with a lower number are durable.
+    first_pending_change: u64,
 }
 
 struct CachedRecord {
     record: LogRecord,
-    /// Number of the operation that appended the record. The write queue numbers all changes in order.
-    op: u64,
+    /// Number of the change that appended the record. The write queue numbers all changes in order.
+    change_number: u64,
 }
 
 impl RecordCache {
@@ -45,10 +45,10 @@ impl RecordCache {
         self.get(index).map(|record| record.pos)
     }
 
-    /// Adds a record that operation `op` appends. Its index must follow that of the last record.
-    pub fn push(&mut self, record: LogRecord, op: u64) {
+    /// Adds a record that change `change_number` appends. Its index must follow that of the last record.
+    pub fn push(&mut self, record: LogRecord, change_number: u64) {
         self.bytes += record.body.len();
-        self.records.push_back(CachedRecord { record, op });
+        self.records.push_back(CachedRecord { record, change_number });
     }
 
     /// Drops the records after `index`; `None` drops all.
@@ -68,14 +68,16 @@ impl RecordCache {
 
     /// Returns the pending records in order. After a failed write, some of them may be on disk.
     pub fn pending_records(&self) -> Vec<LogRecord> {
-        let pending = self.records.iter().filter(|cached| cached.op >= self.first_pending_op);
+        let pending = self.records.iter().filter(|cached| cached.change_number >= self.first_pending_change);
         pending.map(|cached| cached.record.clone()).collect()
     }
 
-    /// Notes that operations up to `op` are durable, and drops durable records above the size limit.
-    pub fn mark_durable(&mut self, op: u64) {
-        self.first_pending_op = op + 1;
-        while self.bytes > self.limit_bytes && self.records.front().is_some_and(|cached| cached.op <= op) {
+    /// Notes that changes up to `change_number` are durable, and drops durable records above the size limit.
+    pub fn mark_durable(&mut self, change_number: u64) {
+        self.first_pending_change = change_number + 1;
+        while self.bytes > self.limit_bytes
+            && self.records.front().is_some_and(|cached| cached.change_number <= change_number)
+        {
             self.pop_front();
         }
     }

@@ -165,6 +165,10 @@ fn decode_slot(bytes: &[u8]) -> Result<Slot, CodecError> {
 mod tests {
     use super::*;
 
+    const VERSION_OFFSET: usize = 4;
+    const WITHIN_MAGIC: usize = 3;
+    const WITHIN_STATE_ROW: usize = 100;
+
     fn row(seq: u64) -> StateRow {
         StateRow { seq, ..StateRow::initial(9) }
     }
@@ -186,16 +190,16 @@ mod tests {
     #[test]
     fn a_damaged_slot_is_ignored_if_the_other_is_valid() {
         let mut bytes = file(4, 5);
-        bytes[SLOT_OFFSETS[1] + 100] ^= 1; // In the second slot's state row.
+        bytes[SLOT_OFFSETS[1] + WITHIN_STATE_ROW] ^= 1;
         assert_eq!(current_slot(&bytes).unwrap(), Slot { counter: 4, row: row(4) });
-        bytes[3] ^= 1; // In the first slot's magic.
+        bytes[SLOT_OFFSETS[0] + WITHIN_MAGIC] ^= 1;
         assert!(matches!(current_slot(&bytes), Err(LogDefect::NoValidWitness { .. })));
     }
 
     #[test]
     fn a_slot_of_a_later_version_is_refused_even_if_the_other_is_readable() {
         let mut bytes = file(4, 5);
-        bytes[4] = 2; // The first slot's version.
+        bytes[SLOT_OFFSETS[0] + VERSION_OFFSET] = 2;
         write_trailing_checksum(&mut bytes[..SLOT_BYTES]);
         let defect = current_slot(&bytes).unwrap_err();
         assert_eq!(defect.to_string(), "format version 2 is not readable by this release, which reads 1 to 1");

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::mpsc::channel;
 
-use crate::log::{LogError, LogPos, LogRecord, LogState, LogStore, Vote};
+use crate::log::{LogError, LogPos, LogRecord, LogState, LogStore, OnDurable, Vote};
 
 /// A directory in which a store can be opened several times.
 pub(super) trait Fixture {
@@ -39,11 +39,12 @@ pub(super) fn pos(term: u64, index: u64) -> LogPos {
     LogPos { term, index }
 }
 
-/// Returns a record with unique content. Every seventh from index 13 on is large, so that a store may split it.
+/// Returns a record with unique content. Some are large, so that a store may split them.
 pub(super) fn record(term: u64, index: u64) -> LogRecord {
     let mut body = format!("record {index} of term {term}");
     // The first records stay small for the tests that count bytes.
-    if index >= 13 && index % 7 == 6 {
+    let is_large = index >= 13 && index % 7 == 6;
+    if is_large {
         // The numbers are arbitrary, and only vary the size.
         body = body.repeat(300 + (index * 113 % 800) as usize);
     }
@@ -101,9 +102,8 @@ fn reads_pending_records<F: Fixture>(disk: F) {
     let (sender, receiver) = channel();
     for index in 0..200 {
         let sender = sender.clone();
-        store
-            .append(records(1, index..index + 1), Box::new(move |result| sender.send((index, result)).unwrap()))
-            .unwrap();
+        let done: OnDurable = Box::new(move |result| sender.send((index, result)).unwrap());
+        store.append(records(1, index..index + 1), done).unwrap();
         assert_eq!(store.state().last, Some(pos(1, index)));
         assert_eq!(store.read(index..index + 1, usize::MAX).unwrap(), records(1, index..index + 1));
     }

@@ -104,9 +104,9 @@ pub struct LogStats {
     /// Time since the writer began its current commit or sync; `None` while it waits for work. Votes and records wait
     /// for it, so a stalled disk is visible here before any sync returns.
     pub writing_for: Option<Duration>,
-    /// Duration of the shorter of the last two commits or syncs, so that one stall doesn't make a disk look slow. Zero
-    /// after ten seconds without a write.
-    pub write_time: Duration,
+    /// Duration of the shorter of the last two commits or syncs, so that one stall doesn't make a disk look slow.
+    /// `None` before the second write, and after ten seconds without a write.
+    pub write_time: Option<Duration>,
 }
 
 /// Callback for a change: called once, when the change is durable or has failed. It runs on the log's writer thread

@@ -45,18 +45,19 @@ pub(super) fn create(dir: &Path, options: &LogOptions) -> Result<(), OpenError> 
     let create_device = |name: &str, log_file| {
         let path = dir.join(name);
         Device::create(&path, log_file, options).map(Arc::new).map_err(|error| match error.kind() {
-            io::ErrorKind::AlreadyExists => refused(dir, name, LogDefect::Exists),
-            _ => failed(format!("creating {}", path.display()), &error),
+            io::ErrorKind::AlreadyExists => defect_error(dir, name, LogDefect::Exists),
+            _ => io_failure(format!("creating {}", path.display()), &error),
         })
     };
-    let sync = || sync_dir(dir).map_err(|error| failed(format!("a sync of {}", dir.display()), &error));
+    let sync = || sync_dir(dir).map_err(|error| io_failure(format!("a sync of {}", dir.display()), &error));
     let witness_device = create_device(WITNESS_FILE_NAME, LogFile::CommitWitness)?;
     CommitWitness::create(&witness_device, row)
-        .map_err(|error| failed(format!("filling {WITNESS_FILE_NAME}"), &error))?;
+        .map_err(|error| io_failure(format!("filling {WITNESS_FILE_NAME}"), &error))?;
     sync()?;
     let store = create_device(STORE_FILE_NAME, LogFile::Store)?;
     run_redb(dir, &store, || {
         let database = open_database(&store, options)?;
+        // An empty batch creates the tables and stores the row.
         write_batch(&database, &[], &row)?;
         database.close()?;
         Ok(())
@@ -69,20 +70,20 @@ pub(super) fn open(dir: &Path, options: &LogOptions) -> Result<OpenedLog, OpenEr
     let open_device = |name: &str, log_file| {
         let path = dir.join(name);
         Device::open(&path, log_file, options).map(Arc::new).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => refused(dir, name, LogDefect::Missing),
-            _ => failed(format!("opening {}", path.display()), &error),
+            io::ErrorKind::NotFound => defect_error(dir, name, LogDefect::Missing),
+            _ => io_failure(format!("opening {}", path.display()), &error),
         })
     };
     let witness_device = open_device(WITNESS_FILE_NAME, LogFile::CommitWitness)?;
     let store = open_device(STORE_FILE_NAME, LogFile::Store)?;
     let witness = CommitWitness::open(witness_device).map_err(|error| match error {
-        WitnessError::Io(error) => failed(format!("reading {WITNESS_FILE_NAME}"), &error),
-        WitnessError::Defect(defect) => refused(dir, WITNESS_FILE_NAME, defect),
+        WitnessError::Io(error) => io_failure(format!("reading {WITNESS_FILE_NAME}"), &error),
+        WitnessError::Defect(defect) => defect_error(dir, WITNESS_FILE_NAME, defect),
     })?;
-    check_uuid(witness.row(), options).map_err(|defect| refused(dir, WITNESS_FILE_NAME, defect))?;
-    let store_bytes = store.len_bytes().map_err(|error| failed("reading the store's length", &error))?;
+    check_uuid(witness.row(), options).map_err(|defect| defect_error(dir, WITNESS_FILE_NAME, defect))?;
+    let store_bytes = store.len_bytes().map_err(|error| io_failure("reading the store's length", &error))?;
     if store_bytes < MIN_STORE_BYTES {
-        return Err(refused(dir, STORE_FILE_NAME, LogDefect::StoreTooShort { found: store_bytes }));
+        return Err(defect_error(dir, STORE_FILE_NAME, LogDefect::StoreTooShort { found: store_bytes }));
     }
     let (database, row) = run_redb(dir, &store, || {
         let database = open_database(&store, options)?;
@@ -105,7 +106,7 @@ impl OpenedLog {
         self.witness
             .write(row)
             .and_then(|()| self.witness.sync())
-            .map_err(|error| failed(format!("writing {WITNESS_FILE_NAME}"), &error))?;
+            .map_err(|error| io_failure(format!("writing {WITNESS_FILE_NAME}"), &error))?;
         self.row = row;
         Ok(())
     }
@@ -132,7 +133,7 @@ fn run_redb<T>(dir: &Path, store: &Device, work: impl FnOnce() -> Result<T, LogD
         Ok(Err(defect)) => defect,
         Err(payload) => LogDefect::DatabasePanic(panic_text(payload.as_ref())),
     };
-    Err(refused(dir, STORE_FILE_NAME, defect))
+    Err(defect_error(dir, STORE_FILE_NAME, defect))
 }
 
 /// Verifies the state row and all records, and returns the row.
@@ -188,6 +189,7 @@ fn check_records(transaction: &ReadTransaction, row: &StateRow) -> Result<(), Lo
     if first != row.first {
         return Err(LogDefect::WrongFirst { found: first, expected: row.first });
     }
+    // The first record must directly follow the purge position. A log that was never purged may begin anywhere.
     let after_purge = row.purged.and_then(|purged| purged.index.checked_add(1));
     if first.is_some() && after_purge.is_some() && first != after_purge {
         return Err(LogDefect::WrongFirst { found: first, expected: after_purge });
@@ -200,7 +202,8 @@ fn check_records(transaction: &ReadTransaction, row: &StateRow) -> Result<(), Lo
     Ok(())
 }
 
-fn refused(dir: &Path, name: &str, defect: LogDefect) -> OpenError {
+/// Returns the error for a defect of the file `name`. A later format is not damage, and so has an error of its own.
+fn defect_error(dir: &Path, name: &str, defect: LogDefect) -> OpenError {
     let file = dir.join(name);
     match defect {
         LogDefect::UnsupportedVersion(version) => OpenError::WrittenByLaterRelease { file, version },
@@ -208,6 +211,6 @@ fn refused(dir: &Path, name: &str, defect: LogDefect) -> OpenError {
     }
 }
 
-fn failed(operation: impl Into<String>, error: &io::Error) -> OpenError {
+fn io_failure(operation: impl Into<String>, error: &io::Error) -> OpenError {
     OpenError::Failed(StorageFailure::io(operation, error))
 }

@@ -58,10 +58,10 @@ pub trait FaultHook: Send + Sync {
 pub struct LogOptions {
     /// Store uuid of the node's identity; files of another store are refused.
     pub store_uuid: u128,
-    /// Maximum size of the records that are grouped into one commit. A single append is never split.
-    pub group_max_bytes: usize,
-    /// Maximum number of records that are grouped into one commit.
-    pub group_max_records: usize,
+    /// Maximum size of the records in a *batch*, the changes that share one commit. A single append is never split.
+    pub batch_max_bytes: usize,
+    /// Maximum number of records in a batch.
+    pub batch_max_records: usize,
     /// `append` blocks while more than this many bytes of records are not yet durable.
     pub pending_max_bytes: usize,
     /// Bytes of the latest durable records that are kept in memory.
@@ -81,8 +81,8 @@ impl LogOptions {
     pub fn new(store_uuid: u128) -> LogOptions {
         LogOptions {
             store_uuid,
-            group_max_bytes: 8 << 20,
-            group_max_records: 8192,
+            batch_max_bytes: 8 << 20,
+            batch_max_records: 8192,
             pending_max_bytes: 128 << 20,
             record_cache_bytes: 32 << 20,
             page_cache_bytes: 32 << 20,
@@ -97,8 +97,8 @@ impl fmt::Debug for LogOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LogOptions")
             .field("store_uuid", &format_args!("{:032x}", self.store_uuid))
-            .field("group_max_bytes", &self.group_max_bytes)
-            .field("group_max_records", &self.group_max_records)
+            .field("batch_max_bytes", &self.batch_max_bytes)
+            .field("batch_max_records", &self.batch_max_records)
             .field("pending_max_bytes", &self.pending_max_bytes)
             .field("record_cache_bytes", &self.record_cache_bytes)
             .field("page_cache_bytes", &self.page_cache_bytes)

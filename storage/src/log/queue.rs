@@ -18,13 +18,13 @@ use crate::log::{LogError, LogPos, LogRecord, LogState, OnDurable, Vote};
 pub(super) enum Change {
     Append(Vec<LogRecord>),
     Vote(Vote),
-    /// Removes the records after `last_kept` (`None`: all). The log then spans `first` to `last`.
+    /// Removes the records after `last_kept` (`None`: all). The log then spans index `first` to `last`.
     Truncate {
         last_kept: Option<u64>,
         first: Option<u64>,
         last: Option<LogPos>,
     },
-    /// Removes the records up to and including `upto`. The log then spans `first` to `last`.
+    /// Removes the records up to and including `upto`. The log then spans index `first` to `last`.
     Purge {
         upto: LogPos,
         first: Option<u64>,
@@ -46,8 +46,8 @@ impl Change {
 
 /// A change that waits for the writer.
 pub(super) struct QueuedChange {
-    /// Operation number, which rises by one with each change. The cache uses it to tell which records are durable.
-    pub op: u64,
+    /// Rises by one with each change. The cache uses it to tell which records are durable.
+    pub number: u64,
     pub change: Change,
     pub done: OnDurable,
 }
@@ -76,7 +76,7 @@ pub(super) struct QueueState {
     pub first: Option<u64>,
     pub cache: RecordCache,
     queue: VecDeque<QueuedChange>,
-    next_op: u64,
+    next_change_number: u64,
     /// Size of the record bodies that are not durable yet.
     pub pending_bytes: usize,
     /// Number of truncations and purges so far. A reader that sees it change during a read must retry.
@@ -85,7 +85,7 @@ pub(super) struct QueueState {
     pub writing_since: Option<Instant>,
     pub write_times: WriteTimes,
     /// Set once [`Change::Close`] is queued. No change can follow it.
-    pub closing: bool,
+    pub is_closing: bool,
     failure: Option<Arc<StorageFailure>>,
 }
 
@@ -106,12 +106,12 @@ impl WriteQueue {
             first: row.first,
             cache: RecordCache::new(record_cache_bytes),
             queue: VecDeque::new(),
-            next_op: 1,
+            next_change_number: 1,
             pending_bytes: 0,
             removal_count: 0,
             writing_since: None,
             write_times: WriteTimes::default(),
-            closing: false,
+            is_closing: false,
             failure: None,
         };
         WriteQueue { state: Mutex::new(state), writer_wakeup: Condvar::new(), capacity_freed: Condvar::new(), on_fatal }
@@ -173,7 +173,7 @@ impl WriteQueue {
         state.log.vote = row.vote;
         state.pending_bytes -= batch.iter().map(|queued| queued.change.body_bytes()).sum::<usize>();
         if let Some(last) = batch.last() {
-            state.cache.mark_durable(last.op);
+            state.cache.mark_durable(last.number);
         }
         drop(state);
         self.capacity_freed.notify_all();
@@ -214,34 +214,34 @@ impl WriteQueue {
 impl QueueState {
     /// Returns an error if the log has failed or is closed.
     pub fn check_open(&self) -> Result<(), LogError> {
-        match self.failure() {
+        match self.failure_error() {
             Some(error) => Err(error),
-            None if self.closing => Err(LogError::Closed),
+            None if self.is_closing => Err(LogError::Closed),
             None => Ok(()),
         }
     }
 
-    pub fn failure(&self) -> Option<LogError> {
+    pub fn failure_error(&self) -> Option<LogError> {
         self.failure.as_ref().map(|failure| LogError::Failed(failure.clone()))
     }
 
     /// Returns the error for a call that finds the database closed: the log's failure, if it has failed.
     pub fn closed_error(&self) -> LogError {
-        self.failure().unwrap_or(LogError::Closed)
+        self.failure_error().unwrap_or(LogError::Closed)
     }
 
     pub fn has_capacity(&self, limit_bytes: usize) -> bool {
         self.pending_bytes <= limit_bytes
     }
 
-    /// Queues a change and returns its operation number. Call [`Self::check_open`] first, under the same lock, and
+    /// Queues a change and returns its number. Call [`Self::check_open`] first, under the same lock, and
     /// [`WriteQueue::wake_writer`] afterwards.
     pub fn enqueue(&mut self, change: Change, done: OnDurable) -> u64 {
-        let op = self.next_op;
-        self.next_op += 1;
+        let number = self.next_change_number;
+        self.next_change_number += 1;
         self.pending_bytes += change.body_bytes();
-        self.queue.push_back(QueuedChange { op, change, done });
-        op
+        self.queue.push_back(QueuedChange { number, change, done });
+        number
     }
 
     /// Returns the number of readable records.

@@ -70,7 +70,7 @@ impl RedbLog {
             store: opened.store.clone(),
             witness: opened.witness,
             row: opened.row,
-            batch_limits: BatchLimits { max_bytes: options.group_max_bytes, max_records: options.group_max_records },
+            batch_limits: BatchLimits { max_bytes: options.batch_max_bytes, max_records: options.batch_max_records },
             witness_sync_due: None,
         };
         let thread = thread::Builder::new()
@@ -181,7 +181,7 @@ impl RedbLog {
     fn begin_close(&self) -> Option<Receiver<Result<(), LogError>>> {
         let mut state = self.queue.lock();
         state.check_open().ok()?;
-        state.closing = true;
+        state.is_closing = true;
         Some(enqueue_with_receiver(&mut state, Change::Close))
     }
 
@@ -219,11 +219,11 @@ impl LogStore for RedbLog {
     fn append(&self, records: Vec<LogRecord>, done: OnDurable) -> Result<(), LogError> {
         let mut state = self.queue.wait_for_capacity(self.pending_max_bytes)?;
         check_appendable(state.log.last, &records)?;
-        let op = state.enqueue(Change::Append(records.clone()), done);
+        let change_number = state.enqueue(Change::Append(records.clone()), done);
         for record in records {
             state.first.get_or_insert(record.pos.index);
             state.log.last = Some(record.pos);
-            state.cache.push(record, op);
+            state.cache.push(record, change_number);
         }
         drop(state);
         self.queue.wake_writer();
@@ -291,8 +291,9 @@ impl LogStore for RedbLog {
             self.join_writer();
             return result;
         }
+        // There is no result to wait for: the log was closed before, has failed, or is being closed by a callback.
         self.join_writer();
-        self.queue.lock().failure().map_or(Ok(()), Err)
+        self.queue.lock().failure_error().map_or(Ok(()), Err)
     }
 
     fn stats(&self) -> LogStats {
@@ -318,6 +319,7 @@ impl Drop for RedbLog {
 /// Queues a change, and returns the receiver of its result.
 fn enqueue_with_receiver(state: &mut QueueState, change: Change) -> Receiver<Result<(), LogError>> {
     let (sender, receiver) = sync_channel(1);
+    // The receiver is gone if a callback has closed the log, because the writer thread doesn't wait for itself.
     state.enqueue(change, Box::new(move |result| drop(sender.send(result))));
     receiver
 }

@@ -8,8 +8,8 @@ const MAX_IDLE: Duration = Duration::from_secs(10);
 /// The durations of the last two writes.
 #[derive(Default)]
 pub(super) struct WriteTimes {
-    latest: Duration,
-    previous: Duration,
+    latest: Option<Duration>,
+    previous: Option<Duration>,
     /// End of the latest write.
     ended: Option<Instant>,
 }
@@ -17,17 +17,18 @@ pub(super) struct WriteTimes {
 impl WriteTimes {
     pub fn record(&mut self, began: Instant, ended: Instant) {
         self.previous = self.latest;
-        self.latest = ended.saturating_duration_since(began);
+        self.latest = Some(ended.saturating_duration_since(began));
         self.ended = Some(ended);
     }
 
     /// Returns the shorter of the two durations, so that one stall doesn't make a disk look slow. The result is
-    /// zero before the second write and after [`MAX_IDLE`] without a write.
+    /// `None` before the second write and after [`MAX_IDLE`] without a write.
     ///
     /// `idle_until` is the start of the running write, or the current time if there is none.
-    pub fn usual(&self, idle_until: Instant) -> Duration {
-        let is_recent = self.ended.is_some_and(|ended| idle_until.saturating_duration_since(ended) < MAX_IDLE);
-        if is_recent { self.latest.min(self.previous) } else { Duration::ZERO }
+    pub fn usual(&self, idle_until: Instant) -> Option<Duration> {
+        let idle_for = idle_until.saturating_duration_since(self.ended?);
+        let shorter = self.latest?.min(self.previous?);
+        (idle_for < MAX_IDLE).then_some(shorter)
     }
 }
 
@@ -41,9 +42,9 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut times = WriteTimes::default();
         times.record(at(0), at(30));
-        assert_eq!(times.usual(at(30)), Duration::ZERO);
+        assert_eq!(times.usual(at(30)), None);
         times.record(at(30), at(32));
-        assert_eq!(times.usual(at(33)), Duration::from_secs(2));
-        assert_eq!(times.usual(at(32) + MAX_IDLE), Duration::ZERO);
+        assert_eq!(times.usual(at(33)), Some(Duration::from_secs(2)));
+        assert_eq!(times.usual(at(32) + MAX_IDLE), None);
     }
 }

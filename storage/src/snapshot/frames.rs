@@ -26,9 +26,9 @@ pub(super) struct FrameWriter {
     buffer: Vec<u8>,
     hasher: Xxh3,
     /// Number of added records.
-    pub records: u64,
+    records: u64,
     /// Size of the emitted chunks.
-    pub bytes: u64,
+    bytes: u64,
 }
 
 impl FrameWriter {
@@ -50,15 +50,20 @@ impl FrameWriter {
         Ok(())
     }
 
-    /// Calls `emit` with the last chunk, and returns the checksum of the stream.
-    pub fn finish<E>(&mut self, emit: impl FnOnce(&[u8]) -> Result<(), E>) -> Result<u128, E> {
+    /// Returns the number of added records.
+    pub fn record_count(&self) -> u64 {
+        self.records
+    }
+
+    /// Calls `emit` with the last chunk, and returns the totals of the stream.
+    pub fn finish<E>(&mut self, emit: impl FnOnce(&[u8]) -> Result<(), E>) -> Result<StreamTotals, E> {
         if !self.buffer.is_empty() {
             self.hasher.update(&self.buffer);
             self.bytes += self.buffer.len() as u64;
             emit(&self.buffer)?;
             self.buffer.clear();
         }
-        Ok(self.hasher.digest128())
+        Ok(StreamTotals { records: self.records, bytes: self.bytes, checksum: self.hasher.digest128() })
     }
 }
 
@@ -138,7 +143,7 @@ mod tests {
             Ok::<_, ()>(())
         };
         records.iter().for_each(|record| writer.put(record, &mut emit).unwrap());
-        let checksum = writer.finish(&mut emit).unwrap();
+        let checksum = writer.finish(&mut emit).unwrap().checksum;
         (chunks, checksum)
     }
 
@@ -172,14 +177,9 @@ mod tests {
             damaged[at] ^= 4;
             let mut reader = FrameReader::default();
             reader.feed(&damaged);
-            let mut count = 0;
-            let looks_intact = loop {
-                match reader.next_record() {
-                    Ok(Some(_)) => count += 1,
-                    Ok(None) => break count == 3 && reader.unread_bytes() == 0,
-                    Err(_) => break false,
-                }
-            };
+            let records: Result<Vec<_>, _> = std::iter::from_fn(|| reader.next_record().transpose()).collect();
+            let has_all_records = records.is_ok_and(|records| records.len() == 3);
+            let looks_intact = has_all_records && reader.unread_bytes() == 0;
             assert!(!looks_intact, "byte {at}");
             assert_ne!(reader.totals().checksum, checksum);
         }

@@ -1,4 +1,4 @@
-//! A finished snapshot generation and the iterator over its records.
+//! A *generation*, which is a complete snapshot on disk, and the iterator over its records.
 
 use parking_lot::Mutex;
 use std::fs;
@@ -32,7 +32,7 @@ impl Generation {
     }
 
     /// Returns the size of the generation's database on disk.
-    pub fn bytes(&self) -> u64 {
+    pub fn disk_bytes(&self) -> u64 {
         self.stored.disk_bytes()
     }
 
@@ -53,7 +53,7 @@ impl Generation {
     /// The database can't be opened.
     pub fn records(self: &Arc<Self>) -> Result<SnapshotRecords, SnapshotError> {
         let chunks = self.open_db()?.chunks();
-        Ok(SnapshotRecords { chunks, frames: FrameReader::default(), ended: false, generation: self.clone() })
+        Ok(SnapshotRecords { chunks, frames: FrameReader::default(), has_ended: false, generation: self.clone() })
     }
 
     /// Returns the database that other readers have open, or opens it.
@@ -104,7 +104,7 @@ pub struct SnapshotRecords {
     chunks: ChunkReader,
     frames: FrameReader,
     /// Set after the last record or the first error.
-    ended: bool,
+    has_ended: bool,
     generation: Arc<Generation>,
 }
 
@@ -142,11 +142,11 @@ impl Iterator for SnapshotRecords {
     type Item = Result<Vec<u8>, SnapshotError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.ended {
+        if self.has_ended {
             return None;
         }
         let next = self.read_record().transpose();
-        self.ended = !matches!(next, Some(Ok(_)));
+        self.has_ended = !matches!(next, Some(Ok(_)));
         next
     }
 }

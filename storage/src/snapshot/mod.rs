@@ -10,9 +10,11 @@
 //! | `writer` | writing a generation |
 //! | `generation` | a finished generation and its records |
 //! | `manifest`, `frames` | formats on disk |
+//! | `files` | checksums and syncs of the database's files |
 //! | `sled_db` | the only code that calls sled |
 
 mod error;
+mod files;
 mod frames;
 mod generation;
 mod manifest;

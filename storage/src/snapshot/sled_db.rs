@@ -44,9 +44,9 @@ const KEYS_AHEAD: usize = 18;
 /// Number of epochs after which sled frees what was replaced.
 const EPOCHS_UNTIL_FREED: usize = 2;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
-const LOCK_POLL: Duration = Duration::from_millis(2);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// File of sled that holds the data and the lock.
-const LOCKED_FILE_NAME: &str = "db";
+const DATA_FILE_NAME: &str = "db";
 /// Directory of sled for large values.
 const BLOBS_DIR_NAME: &str = "blobs";
 
@@ -74,8 +74,8 @@ impl SledDb {
     /// Stores a chunk under its number.
     fn put(&self, number: u64, chunk: &[u8]) -> Result<(), SnapshotError> {
         assert!(chunk.len() <= CHUNK_BYTES, "a chunk of {} bytes would become a blob file", chunk.len());
-        let mut slot = self.opened.lock();
-        let opened = self.reopen_if_cache_is_full(&mut slot)?;
+        let mut handle = self.opened.lock();
+        let opened = self.reopen_if_cache_is_full(&mut handle)?;
         opened.cached_bytes += chunk.len() as u64 * COPIES_PER_WRITTEN_CHUNK;
         run_sled(&self.path, "write", || {
             opened.db.insert(number.to_be_bytes(), chunk)?;
@@ -91,8 +91,8 @@ impl SledDb {
 
     /// Appends up to [`CHUNKS_PER_READ`] chunks, beginning with number `first`, to `out`.
     fn read_chunks(&self, first: u64, out: &mut VecDeque<KeyValue>) -> Result<(), SnapshotError> {
-        let mut slot = self.opened.lock();
-        let opened = self.reopen_if_cache_is_full(&mut slot)?;
+        let mut handle = self.opened.lock();
+        let opened = self.reopen_if_cache_is_full(&mut handle)?;
         // The first read has no lower bound, so that it also finds keys that don't belong in the database.
         let lower_bound = if first == 0 { Bound::Unbounded } else { Bound::Excluded((first - 1).to_be_bytes()) };
         run_sled(&self.path, "read", || {
@@ -114,12 +114,12 @@ impl SledDb {
     }
 
     /// Returns the open database, after opening it again if its cache is full.
-    fn reopen_if_cache_is_full<'a>(&self, slot: &'a mut Option<OpenSled>) -> Result<&'a mut OpenSled, SnapshotError> {
-        if let Some(full) = slot.take_if(|opened| opened.cached_bytes >= opened.reopen_at_bytes) {
+    fn reopen_if_cache_is_full<'a>(&self, handle: &'a mut Option<OpenSled>) -> Result<&'a mut OpenSled, SnapshotError> {
+        if let Some(full) = handle.take_if(|opened| opened.cached_bytes >= opened.reopen_at_bytes) {
             full.close(&self.path)?;
-            *slot = Some(OpenSled::open(&self.path)?);
+            *handle = Some(OpenSled::open(&self.path)?);
         }
-        slot.as_mut().ok_or_else(|| self.closed_error())
+        handle.as_mut().ok_or_else(|| self.closed_error())
     }
 
     fn closed_error(&self) -> SnapshotError {
@@ -130,7 +130,7 @@ impl SledDb {
 impl Drop for SledDb {
     fn drop(&mut self) {
         let opened = self.opened.lock().take();
-        // A caller that needs to learn of a failure calls `close` instead.
+        // sled may panic while it closes. A caller that needs to learn of a failure calls `close` instead.
         let _ = catch_unwind(AssertUnwindSafe(|| drop(opened)));
     }
 }
@@ -138,7 +138,7 @@ impl Drop for SledDb {
 impl OpenSled {
     /// Opens an existing database. sled would create a missing one, for instance after a generation was set aside.
     fn open(path: &Path) -> Result<OpenSled, SnapshotError> {
-        let file_path = path.join(LOCKED_FILE_NAME);
+        let file_path = path.join(DATA_FILE_NAME);
         let file_bytes = std::fs::metadata(&file_path).map_err(SnapshotError::io(&file_path))?.len();
         OpenSled::open_or_create(path, MIN_REOPEN_AT_BYTES.max(file_bytes / MAX_REOPENINGS_PER_SCAN))
     }
@@ -154,7 +154,7 @@ impl OpenSled {
             match run_sled(path, "open", || config.open()) {
                 Ok(db) => return Ok(OpenSled { db, cached_bytes: 0, reopen_at_bytes }),
                 Err(SnapshotError::Database { source, .. }) if source.is_locked() && Instant::now() < deadline => {
-                    thread::sleep(LOCK_POLL);
+                    thread::sleep(LOCK_POLL_INTERVAL);
                 }
                 Err(error) => return Err(error),
             }
@@ -272,13 +272,13 @@ fn run_sled<T>(
 }
 
 fn wait_until_unlocked(path: &Path) -> Result<(), SnapshotError> {
-    let file_path = path.join(LOCKED_FILE_NAME);
+    let file_path = path.join(DATA_FILE_NAME);
     let file = OpenOptions::new().read(true).open(&file_path).map_err(SnapshotError::io(&file_path))?;
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(()),
-            Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => thread::sleep(LOCK_POLL),
+            Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => thread::sleep(LOCK_POLL_INTERVAL),
             Err(errno) => return Err(SnapshotError::Io { path: file_path, source: errno.into() }),
         }
     }

@@ -47,6 +47,17 @@ struct Writers {
     token: Arc<()>,
 }
 
+impl Writers {
+    /// Admits a writer, which is active until it drops the token. Returns `None` once the store is closing.
+    fn admit(&self) -> Option<Arc<()>> {
+        if self.are_refused { None } else { Some(Arc::clone(&self.token)) }
+    }
+
+    fn is_any_active(&self) -> bool {
+        Arc::strong_count(&self.token) > 1
+    }
+}
+
 struct Generations {
     /// Ordered by log position, see [`Generations::insert`].
     latest_first: Vec<NumberedGeneration>,
@@ -116,8 +127,7 @@ impl SnapshotStore {
     pub fn try_close(&self) -> bool {
         let mut writers = self.inner.writers.lock();
         writers.are_refused = true;
-        let has_writers = Arc::strong_count(&writers.token) > 1;
-        !has_writers && !self.generations().iter().any(|generation| generation.has_readers())
+        !writers.is_any_active() && !self.generations().iter().any(|generation| generation.has_readers())
     }
 
     /// Returns the latest generation.
@@ -156,12 +166,9 @@ impl SnapshotStore {
 impl StoreInner {
     /// Creates an empty directory for a new generation.
     pub(super) fn create_temporary_dir(&self) -> Result<TemporaryDir, SnapshotError> {
-        let writers = self.writers.lock();
-        if writers.are_refused {
+        let Some(writer_token) = self.writers.lock().admit() else {
             return Err(SnapshotError::StoreClosed { path: self.dir.clone() });
-        }
-        let writer_token = Arc::clone(&writers.token);
-        drop(writers);
+        };
         let number = self.next_temporary_number.fetch_add(1, Ordering::Relaxed);
         let path = self.dir.join(numbered_name(TEMPORARY_PREFIX, number));
         fs::create_dir(&path).map_err(SnapshotError::io(&path))?;
@@ -260,7 +267,7 @@ impl Generations {
 /// A directory with a temporary name. It is deleted on drop, unless it was renamed.
 pub(super) struct TemporaryDir {
     pub path: PathBuf,
-    /// See [`Writers::token`].
+    /// See [`Writers::admit`].
     _writer_token: Arc<()>,
 }
 

@@ -12,7 +12,7 @@ pub(super) fn manifest(index: u64, records: u64) -> SnapshotManifest {
         membership: vec![1, 2, 3],
         records,
         digest: 99,
-        taken_at_us: 123,
+        time_us: 123,
     }
 }
 
@@ -56,7 +56,7 @@ fn reads_a_snapshot_before_and_after_a_restart() {
     assert!(set_aside.is_empty());
     let generation = store.latest().unwrap();
     assert_eq!(generation.manifest(), &manifest(10, 40));
-    assert!(generation.bytes() > 0 && generation.record_bytes() > 0);
+    assert!(generation.disk_bytes() > 0 && generation.record_bytes() > 0);
     // Two readers at the same time, then one again.
     let (mut first, second) = (generation.records().unwrap(), generation.records().unwrap());
     assert_eq!(first.next().unwrap().unwrap(), content[0]);

@@ -5,11 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::snapshot::error::{Damage, SnapshotError};
+use crate::snapshot::files::{StoredFile, checksum_files, sync_tree};
 use crate::snapshot::frames::{FrameWriter, MAX_RECORD_BYTES};
 use crate::snapshot::generation::{Generation, SnapshotRecords};
-use crate::snapshot::manifest::{
-    SLED_DIR_NAME, SnapshotManifest, StoredFile, StoredManifest, checksum_files, sync_tree,
-};
+use crate::snapshot::manifest::{SLED_DIR_NAME, SnapshotManifest, StoredManifest};
 use crate::snapshot::sled_db::{ChunkWriter, SledDb};
 use crate::snapshot::store::{SnapshotStore, StoreInner, TemporaryDir};
 
@@ -44,7 +43,7 @@ impl SnapshotStore {
     /// pages they take no physical memory.
     ///
     /// # Errors
-    /// The database can't be created or deleted.
+    /// The database can't be created.
     pub fn warm_up(&self) -> Result<(), SnapshotError> {
         self.begin().map(drop)
     }
@@ -63,8 +62,8 @@ impl SnapshotWriter {
     }
 
     /// Returns the number of added records.
-    pub fn records(&self) -> u64 {
-        self.frames.records
+    pub fn record_count(&self) -> u64 {
+        self.frames.record_count()
     }
 
     /// Closes the database, reads all records back, and writes the manifest.
@@ -72,15 +71,20 @@ impl SnapshotWriter {
     /// # Errors
     /// `manifest` has the wrong number of records, a file can't be written, or the records don't read back intact.
     pub fn seal(mut self, manifest: SnapshotManifest) -> Result<SealedSnapshot, SnapshotError> {
-        if manifest.records != self.frames.records {
-            return Err(SnapshotError::WrongCount { manifest: manifest.records, written: self.frames.records });
+        let written = self.frames.record_count();
+        if manifest.records != written {
+            return Err(SnapshotError::WrongCount { manifest: manifest.records, written });
         }
-        let stream_checksum = self.frames.finish(|chunk| self.chunks.push(chunk))?;
+        let totals = self.frames.finish(|chunk| self.chunks.push(chunk))?;
         self.chunks.close()?;
         let sled_dir = self.dir.path.join(SLED_DIR_NAME);
         // Reading changes sled's files, so their checksums are filled in last.
-        let mut stored =
-            StoredManifest { manifest, stream_bytes: self.frames.bytes, stream_checksum, files: Vec::new() };
+        let mut stored = StoredManifest {
+            manifest,
+            stream_bytes: totals.bytes,
+            stream_checksum: totals.checksum,
+            files: Vec::new(),
+        };
         read_back(&self.dir.path, &stored)?;
         stored.files = reopen_until_unchanged(&sled_dir)?;
         stored.write(&self.dir.path)?;

@@ -121,7 +121,7 @@ async fn chat(client: &HttpClient, url: &str, number: usize) -> Result<(), Strin
     // Nodes with TLS have a token file too. The others pass the client's key on.
     let key = format!("Bearer {}", if url.is_https() { TOKEN } else { ENGINE_KEY });
     let request = client.post(&url, "/v1/chat/completions", body.to_string()).authorization(Some(&key));
-    let response = request.keep_alive(false).send(WAIT_LIMIT).await.map_err(|error| error.to_string())?;
+    let response = request.close_connection().send(WAIT_LIMIT).await.map_err(|error| error.to_string())?;
     let text = String::from_utf8_lossy(&response.body);
     if text.ends_with(LAST_EVENT) { Ok(()) } else { Err(format!("{} {text}", response.status)) }
 }

@@ -4,7 +4,7 @@
 use crate::addresses::AddressRange;
 use crate::proxy::{Proxy, proxy_addr};
 use prefixd_net::tls::{self, ClientTls};
-use prefixd_net::{FlagFile, client_config_from_files};
+use prefixd_net::{FlagFile, IdentityFiles, client_config_from_files};
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{DigestRequest, StatusRequest, StatusResponse};
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
@@ -108,9 +108,10 @@ impl Cluster {
         let cert = write("node-tls-cert-file", &certificate.cert);
         let key = write("node-tls-key-file", &certificate.key);
         let ca = write("node-tls-ca-file", &authority.pem());
-        let config = client_config_from_files(&ca, Some((&cert, &key))).unwrap();
+        let identity = IdentityFiles { cert, key };
+        let config = client_config_from_files(&ca, Some(&identity)).unwrap();
         let tls: ClientTls = Arc::new(move || config.clone());
-        let flags = [cert, key, ca].map(|file| format!("--{}={}", file.flag, file.path.display()));
+        let flags = [identity.cert, identity.key, ca].map(|file| format!("--{}={}", file.flag, file.path.display()));
         for node in &mut self.nodes {
             node.flags.extend(flags.clone());
             node.tls = Some(tls.clone());

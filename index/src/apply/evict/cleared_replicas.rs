@@ -17,10 +17,10 @@ impl Index {
     /// Clears a replica: removes its stats and makes its entries dead.
     pub(crate) fn clear_replica(&mut self, guard: &CatalogGuard<'_>, replica: &Arc<Replica>) {
         self.changes.record_cleared(replica);
-        self.set_stats_report(replica, None);
+        self.set_logged_stats(replica, None);
         let entries = self.replicas[replica.number].entries;
         if entries == 0 {
-            self.remove_if_empty(guard, replica.number);
+            self.remove_replica_if_empty(guard, replica.number);
             return;
         }
         replica.is_cleared.store(true, Ordering::Relaxed);

@@ -65,7 +65,7 @@ impl Index {
         // All entries must come from one tenant, because later updates can change which tenant is the largest.
         let Some(largest) = self.largest_tenant() else { return false };
         let changes_tenant = self.deferred.excess.is_some_and(|deferred| deferred.tenant != largest.number);
-        if changes_tenant || largest.lead_entries < excess {
+        if changes_tenant || largest.limit_to_lead(excess) < excess {
             return false;
         }
         if self.has_engines(largest.number) {
@@ -82,7 +82,7 @@ impl Index {
 
     fn has_engines(&self, tenant: u32) -> bool {
         let engines = self.tables.engines.load();
-        engines.len() > 0 && engines.of_tenant(&self.tenants[tenant].shared.name).next().is_some()
+        !engines.is_empty() && engines.of_tenant(&self.tenants[tenant].shared.name).next().is_some()
     }
 
     /// Upper bound of the entries last seen at the current cluster time. All others are older.

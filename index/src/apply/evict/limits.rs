@@ -39,14 +39,9 @@ impl Index {
         self.totals.entries - self.totals.reserved_entries
     }
 
-    /// Maximum of [`Self::capped_entries`], if the index has a cap.
-    pub(crate) fn entry_cap(&self) -> Option<u64> {
-        Some(self.meta.max_entries).filter(|&cap| cap > 0)
-    }
-
     /// Entries above the cap.
     pub(crate) fn excess_entries(&self) -> u64 {
-        self.entry_cap().map_or(0, |cap| self.capped_entries().saturating_sub(cap))
+        self.meta.entry_cap().map_or(0, |cap| self.capped_entries().saturating_sub(cap))
     }
 
     /// Evicts entries until the index is within the cap, at most `budget`. Returns how many.
@@ -92,7 +87,7 @@ impl Index {
             return None;
         }
         let largest = self.largest_tenant()?;
-        Some(Excess { tenant: largest.number, entries: entries.min(largest.lead_entries) })
+        Some(Excess { tenant: largest.number, entries: largest.limit_to_lead(entries) })
     }
 
     /// Evicts a part of the excess, at most `budget` entries. Returns how many.

@@ -17,6 +17,9 @@ use crate::store::{EvictionRank, PositionRange, RankBy, RankedEntry, SlabEdit, S
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// A lower bound of every last-seen time.
+const EARLIEST_US: u64 = 0;
+
 /// Caches [`Store::prefixes_by_falling_rank`] by slab number, so that a slab whose prefixes are evicted one by one
 /// is sorted only once. The cache must not outlive any other change of the index.
 #[derive(Default)]
@@ -30,7 +33,7 @@ impl PrefixesBySlab {
         }
         let prefixes = self.0.entry(slab).or_default();
         // An eviction may have compacted the slab, which changes the positions.
-        if prefixes.last().is_none_or(|first| !store.is_at(slab, first.position, first.hash.as_bytes())) {
+        if prefixes.last().is_none_or(|first| !store.has_hash_at(slab, first.position, first.hash.as_bytes())) {
             *prefixes = store.prefixes_by_falling_rank(slab);
         }
         prefixes.last().cloned()
@@ -114,9 +117,8 @@ impl Index {
 
     /// Number of entries that a tenant has beyond what its quota of prefixes allows.
     fn entries_over_quota(&self, tenant: &Tenant, quota: u64) -> u64 {
-        let entries_per_prefix = u64::from(self.meta.tenant_limits.entries_per_prefix);
-        let has_limit = entries_per_prefix > 0;
-        if has_limit { tenant.entries.get().saturating_sub(quota.saturating_mul(entries_per_prefix)) } else { 0 }
+        let limit = self.meta.tenant_limits.entry_limit(quota);
+        limit.map_or(0, |limit| tenant.entries.get().saturating_sub(limit))
     }
 
     /// Updates the order of prefixes after entries were added or refreshed.
@@ -133,7 +135,7 @@ impl Index {
     /// Moves a slab to the front of the order, after a replica lost a prefix that other replicas still hold. The slab
     /// is then ranked again once before the next eviction, instead of once for each such replica.
     pub(crate) fn reset_prefix_bound(&mut self, replica: &Replica, slab: u32) {
-        self.add_to_prefix_order(&replica.domain.tenant, slab, 0);
+        self.add_to_prefix_order(&replica.domain.tenant, slab, EARLIEST_US);
     }
 
     /// Adds a slab to the order of prefixes, if there is one.
@@ -153,7 +155,7 @@ impl Index {
         let Self { tenants, store, partitions, .. } = self;
         let order = tenants[tenant.number].prefix_order.as_mut()?;
         order.first(|slab| {
-            let partition = &partitions.get(store.partition_of(slab)?)?.shared;
+            let partition = &partitions.get(store.partition_number(slab)?)?.shared;
             // The slab number may have been reused for another tenant.
             if partition.domain.tenant.id != tenant.id {
                 return None;
@@ -166,7 +168,7 @@ impl Index {
         let mut order = LazyHeap::default();
         for slab in 0..self.store.slab_end() {
             if self.partition_of_slab(slab).is_some_and(|partition| partition.domain.tenant.id == tenant.id) {
-                order.push_by_age(slab, self.store.oldest_us(slab).unwrap_or(0));
+                order.push_by_age(slab, self.store.oldest_us(slab).unwrap_or(EARLIEST_US));
             }
         }
         order

@@ -103,10 +103,10 @@ impl Index {
             return false;
         }
         let PendingEviction { slab, range, .. } = *pending;
-        if range.start > 0 && self.store.is_at(slab, range.start - 1, hash) {
+        if range.start > 0 && self.store.has_hash_at(slab, range.start - 1, hash) {
             return pending.try_extend(range.start - 1);
         }
-        self.store.is_at(slab, range.end, hash) && pending.try_extend(range.end)
+        self.store.has_hash_at(slab, range.end, hash) && pending.try_extend(range.end)
     }
 
     /// Collects the position if there is exactly one, adjacent to the pending eviction. Returns true in that case.

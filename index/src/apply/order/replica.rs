@@ -86,9 +86,9 @@ impl ReplicaState {
     }
 
     /// Remembers the end of the chain that was written last, for its later blocks. See [`OpenChains::push`].
-    pub(crate) fn keep_chain_open(&mut self, report_id: u32) {
+    pub(crate) fn keep_chain_open(&mut self, delta_id: u32) {
         if let Some(tail) = self.tail {
-            self.open_chains.push(tail, report_id);
+            self.open_chains.push(tail, delta_id);
         }
     }
 
@@ -179,7 +179,7 @@ impl Index {
         };
         heap.first(|slab| {
             let first = store.next_to_evict(slab, slot, rank_by)?;
-            let partition = partitions.get(store.partition_of(slab)?)?;
+            let partition = partitions.get(store.partition_number(slab)?)?;
             Some(SlabEntry { slab, partition: Arc::clone(&partition.shared), first })
         })
     }
@@ -214,7 +214,7 @@ impl Index {
             let replica = self.orders.victims.iter(tenant_number).next()?.age.replica.number;
             // The slab may have been compacted after a change by another replica.
             if let Some(top) = self.replicas.get_mut(replica)?.order_keys.victim_entry.take()
-                && self.store.is_at(top.slab, top.first.position, top.first.hash.as_bytes())
+                && self.store.has_hash_at(top.slab, top.first.position, top.first.hash.as_bytes())
             {
                 return Some(EvictionCandidate { replica, top });
             }

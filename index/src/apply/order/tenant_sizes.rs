@@ -1,7 +1,7 @@
 //! Finds the *largest* tenant, from which a full index evicts. This is the [heaviest](crate::shares) tenant if it
 //! exceeds an equal share of the memory, and otherwise the tenant with the most entries.
 //!
-//! Sizes change with almost every report, so the orders are updated only when they are read.
+//! Sizes change with almost every delta, so the orders are updated only when they are read.
 
 use crate::apply::Index;
 use crate::digest;
@@ -14,13 +14,14 @@ use std::sync::Arc;
 /// The tenant to evict from.
 pub(crate) struct LargestTenant {
     pub(crate) number: u32,
-    /// Number of entries that the tenant can lose before the choice must be made again.
-    pub(crate) lead_entries: u64,
+    /// Number of entries that the tenant can lose before the choice must be made again; `None` if it stays the choice.
+    lead_entries: Option<u128>,
 }
 
 impl LargestTenant {
-    fn new(number: u32, lead_entries: u128) -> Self {
-        Self { number, lead_entries: u64::try_from(lead_entries).unwrap_or(u64::MAX) }
+    /// Returns how many of `entries` the tenant can lose before the choice must be made again.
+    pub(crate) fn limit_to_lead(&self, entries: u64) -> u64 {
+        self.lead_entries.map_or(entries, |lead| lead.min(u128::from(entries)) as u64)
     }
 }
 
@@ -67,7 +68,9 @@ impl SizeOrder {
         let mut descending = self.order.iter().rev();
         let largest = descending.next()?;
         let second = descending.next()?;
-        let wins_tie = largest.name > second.name;
+        let Reverse(largest_name) = &largest.name;
+        let Reverse(second_name) = &second.name;
+        let wins_tie = largest_name < second_name;
         Some(largest.size - second.size + u128::from(wins_tie))
     }
 }
@@ -92,13 +95,13 @@ impl TenantSizes {
         let excess = self.by_weight.lead().map_or(above_share, |lead| lead.min(above_share));
         let Reverse(name) = &heaviest.name;
         let entry_weight = u128::from(self.weights.of(name));
-        (excess > 0).then(|| LargestTenant::new(heaviest.number, excess.div_ceil(entry_weight)))
+        (excess > 0)
+            .then(|| LargestTenant { number: heaviest.number, lead_entries: Some(excess.div_ceil(entry_weight)) })
     }
 
     fn most_entries(&self) -> Option<LargestTenant> {
         let largest = self.by_entries.order.last()?;
-        // The only tenant remains the largest, however much it loses.
-        Some(LargestTenant::new(largest.number, self.by_entries.lead().unwrap_or(u128::MAX)))
+        Some(LargestTenant { number: largest.number, lead_entries: self.by_entries.lead() })
     }
 }
 

@@ -61,7 +61,7 @@ async fn alone(dir: &TempDir) -> (Node, String) {
 async fn checks_the_header_of_each_streamed_request() {
     let (disk, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (node, addr) = alone(&disk).await;
-    let (own, _) = node.inner.context.raft().unwrap();
+    let own = node.inner.context.raft_identity().unwrap();
     let term = node.status().term;
     let stale = rpc(term.saturating_sub(1), 0);
     for (cluster_id, to, message) in [(7, own.node_id, "cluster mismatch"), (own.cluster_id, 5, "node mismatch")] {
@@ -90,7 +90,7 @@ async fn uses_answers_that_arrive_after_the_limit_of_openraft() {
     let disk = tempfile::tempdir().unwrap();
     let dir = tempfile::tempdir().unwrap();
     let (node, addr) = alone(&disk).await;
-    let (own, _) = node.inner.context.raft().unwrap();
+    let own = node.inner.context.raft_identity().unwrap();
 
     let relay = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut link = link(me(own.cluster_id), own.node_id, relay.local_addr().unwrap().to_string(), &dir).await;

@@ -17,7 +17,7 @@ pub(super) fn bootstrap_single(seen: &Observations<'_>, fresh_cluster_id: u128) 
                 .into(),
         };
     }
-    let founder = Founder { name: name.clone(), node_id: seen.disk.node_id };
+    let founder = Founder::new(name, seen.disk.node_id);
     match &seen.disk.promise {
         Some(held) if held.founders() == [founder.clone()] => Action::CreateSingle(held.clone()),
         Some(held) => Action::Stop {
@@ -26,7 +26,7 @@ pub(super) fn bootstrap_single(seen: &Observations<'_>, fresh_cluster_id: u128) 
                  its data directory"
             ),
         },
-        None => match Promise::new(fresh_cluster_id, vec![(founder.name, founder.node_id)]) {
+        None => match Promise::new(fresh_cluster_id, vec![founder]) {
             Ok(promise) => Action::CreateSingle(promise),
             Err(error) => Action::Stop { reason: error.to_string() },
         },
@@ -115,7 +115,7 @@ fn continue_with_promise(seen: &Observations<'_>, held: &Promise) -> Action {
 /// Proposes a new cluster, or the promise that a peer holds for the same disks. All peers have answered, and this node
 /// coordinates.
 fn propose(seen: &Observations<'_>, fresh_cluster_id: u128) -> Action {
-    let founders = seen.identity.peer_names.iter().filter_map(|name| Some((name.clone(), seen.current_id(name)?)));
+    let founders = seen.identity.peer_names.iter().filter_map(|name| Some(Founder::new(name, seen.current_id(name)?)));
     let mut promise = match Promise::new(fresh_cluster_id, founders.collect()) {
         Ok(promise) => promise,
         Err(error) => return Action::Stop { reason: error.to_string() },

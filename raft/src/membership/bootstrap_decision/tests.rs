@@ -12,7 +12,7 @@ fn strings(names: &[&str]) -> Vec<String> {
 }
 
 fn list(cluster_id: u128, ids: [u64; 3]) -> Promise {
-    Promise::new(cluster_id, NAMES.iter().map(|name| (*name).to_owned()).zip(ids).collect()).unwrap()
+    Promise::new(cluster_id, NAMES.iter().zip(ids).map(|(name, id)| Founder::new(*name, id)).collect()).unwrap()
 }
 
 fn promise(word: &str) -> Option<Promise> {
@@ -141,7 +141,7 @@ fn a_member_outside_the_peer_list_must_answer_and_may_have_the_cluster() {
 #[test]
 fn bootstrap_single() {
     let disk = |word: &str, promise| DiskState { node_id: 1, cluster_id: (word == "m").then_some(7), promise };
-    let mine = Promise::new(4, vec![("a".into(), 1)]).unwrap();
+    let mine = Promise::new(4, vec![Founder::new("a", 1)]).unwrap();
     let solo =
         |names: &[&str]| NodeIdentity { name: "a".into(), peer_names: strings(names), bootstrap: BootstrapMode::Solo };
     let none = Answers::new();
@@ -161,7 +161,7 @@ fn bootstrap_single() {
     assert_eq!(words(&decide(&unlisted, &disk("", None), &none, FRESH)).0, "stop");
     let one = NodeIdentity { bootstrap: BootstrapMode::Peers, ..solo(&["a"]) };
     assert_eq!(words(&decide(&one, &disk("", None), &none, FRESH)).0, "propose 6 a1 to");
-    let promised = disk("", Some(Promise::new(6, vec![("a".into(), 1)]).unwrap()));
+    let promised = disk("", Some(Promise::new(6, vec![Founder::new("a", 1)]).unwrap()));
     assert_eq!(words(&decide(&one, &promised, &none, FRESH)).0, "adopt 6 found voter");
     let renamed = NodeIdentity { peer_names: strings(&["a", "b"]), ..one };
     assert_eq!(words(&decide(&renamed, &promised, &none, FRESH)).0, "stop");

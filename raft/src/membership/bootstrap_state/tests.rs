@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::membership::peers::PeerState;
+use crate::membership::promise::Founder;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -52,7 +53,7 @@ fn identity(bootstrap: BootstrapMode) -> NodeIdentity {
 }
 
 fn list(cluster_id: u128, members: &[(&str, u64)]) -> Promise {
-    Promise::new(cluster_id, members.iter().map(|(name, id)| ((*name).to_owned(), *id)).collect()).unwrap()
+    Promise::new(cluster_id, members.iter().map(|(name, id)| Founder::new(*name, *id)).collect()).unwrap()
 }
 
 fn state() -> (BootstrapState<FakeDisk>, Arc<AtomicBool>) {
@@ -93,7 +94,7 @@ fn makes_one_matching_promise() {
     let (reason, held) = refusal_text(state.answer_promise(&peers, &list(8, &[("a", 1), ("b", 2)])));
     assert!(reason.contains("has promised") && held == Some(good.clone()), "{reason}");
 
-    assert_eq!(state.adopt(&state.state(), 7).unwrap(), Update::Written);
+    assert_eq!(state.adopt(&state.state(), 7).unwrap(), ChangeOutcome::Written);
     assert!(refusal_text(state.answer_promise(&peers, &good)).0.contains("member of cluster"));
     let PeerState::Member { cluster_id: 7, members, leader: None } = state.peer_state() else { panic!() };
     assert_eq!(members.len(), 2);
@@ -109,12 +110,12 @@ fn ignores_actions_based_on_an_outdated_state() {
     let (first, second) = (list(7, &[("a", 1), ("b", 2)]), list(8, &[("a", 1), ("b", 3)]));
     let seen = state.state();
     assert_eq!(state.answer_promise(&peers, &first), PromiseAnswer::Promised);
-    assert_eq!(state.make_promise(&seen, &second).unwrap(), Update::Outdated);
-    assert_eq!(state.adopt(&seen, 9).unwrap(), Update::Outdated);
+    assert_eq!(state.make_promise(&seen, &second).unwrap(), ChangeOutcome::Outdated);
+    assert_eq!(state.adopt(&seen, 9).unwrap(), ChangeOutcome::Outdated);
     let promised = state.state();
-    assert_eq!(state.drop_promise(&promised).unwrap(), Update::Written);
-    assert_eq!(state.adopt(&promised, 7).unwrap(), Update::Outdated);
-    assert_eq!(state.drop_promise(&promised).unwrap(), Update::Outdated);
+    assert_eq!(state.drop_promise(&promised).unwrap(), ChangeOutcome::Written);
+    assert_eq!(state.adopt(&promised, 7).unwrap(), ChangeOutcome::Outdated);
+    assert_eq!(state.drop_promise(&promised).unwrap(), ChangeOutcome::Outdated);
     assert_eq!(state.answer_promise(&peers, &second), PromiseAnswer::Promised);
     // The promise of a disk without a cluster stays.
     state.finish_bootstrap().unwrap();

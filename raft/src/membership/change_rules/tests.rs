@@ -1,6 +1,7 @@
 //! Tests of the rules for membership changes, also for all small clusters.
 
 use super::*;
+use crate::membership::promise::{Founder, Promise};
 
 const CLUSTER: u128 = 7;
 const LAST: u64 = 1_000;
@@ -125,7 +126,7 @@ fn adds_members() {
     };
     let other_port =
         ResolvedChange::Add { name: "d".into(), addr: "host:9090".into(), found: Err(AskError::unreachable("is it?")) };
-    let promised = PeerState::Promised(crate::membership::promise::Promise::new(9, vec![("d".into(), 4)]).unwrap());
+    let promised = PeerState::Promised(Promise::new(9, vec![Founder::new("d", 4)]).unwrap());
     let many: Vec<String> = (1..=MAX_MEMBERS).map(|i| format!("{}{i}", char::from(b'a' + i as u8))).collect();
     let many = many.join(" ");
     let rows = [

@@ -145,6 +145,6 @@ fn detects_which_nodes_must_join() {
         (vec![other], false, false),
     ];
     for (members, state, expected) in rows {
-        assert_eq!(must_join(&members, 5, state), expected, "{members:?} {state}");
+        assert_eq!(must_become_voter(&members, 5, state), expected, "{members:?} {state}");
     }
 }

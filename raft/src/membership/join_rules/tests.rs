@@ -17,7 +17,14 @@ fn members(text: &str) -> Vec<Member> {
 
 fn joiner(text: &str) -> JoinRequest {
     let Member { node_id, name, .. } = members(text).remove(0);
-    JoinRequest { node_id, name, addr: "host:9091".into(), cluster_id: CLUSTER, promotion: false, is_additional: false }
+    JoinRequest {
+        node_id,
+        name,
+        addr: "host:9091".into(),
+        cluster_id: CLUSTER,
+        is_promotion: false,
+        is_additional: false,
+    }
 }
 
 fn describe(step: &JoinStep) -> String {
@@ -142,7 +149,7 @@ fn finds_stale_learners() {
 #[test]
 fn removed_members_do_not_rejoin_by_themselves() {
     let names: Vec<String> = ["a", "b", "d"].map(String::from).into();
-    for (text, who, promotion, expected) in [
+    for (text, who, is_promotion, expected) in [
         ("a1 b2", "d4", false, "AddLearner"),
         ("a1 b2", "d4", true, "removed from the cluster"),
         // The leader hears no quorum. Another one may have added the node.
@@ -165,9 +172,9 @@ fn removed_members_do_not_rejoin_by_themselves() {
             last_log_index: 10,
             max_lag: 0,
         };
-        let request = JoinRequest { promotion, ..joiner(who) };
+        let request = JoinRequest { is_promotion, ..joiner(who) };
         let step = describe(&next_join_step(&view, &request));
-        assert!(step.contains(expected), "{who} into {text}, promotion {promotion}: {step}");
+        assert!(step.contains(expected), "{who} into {text}, promotion {is_promotion}: {step}");
         // A node that isn't in its own peer list needs no place in the leader's, but stays out once removed.
         let step = next_join_step(&view, &JoinRequest { is_additional: true, ..request });
         assert_eq!(matches!(step, Refuse(_)), expected.starts_with("removed"), "{who} into {text}: {step:?}");

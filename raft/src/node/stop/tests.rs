@@ -1,5 +1,6 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on says so by panicking")]
 
+use crate::consensus::instance::RunningRaft;
 use crate::node::stop::Phases;
 use crate::suite::{config, ready};
 use crate::{BootstrapMode, Node, NodeConfig, Peer, Timing};
@@ -44,8 +45,8 @@ async fn writes_resume_when_the_named_successor_is_down() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
     let (successor, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    let (me, raft) = nodes[leader].0.inner.context.raft().unwrap();
-    let (stopped, _) = nodes[successor].0.inner.context.raft().unwrap();
+    let RunningRaft { me, raft } = nodes[leader].0.inner.context.running_raft().unwrap();
+    let stopped = nodes[successor].0.inner.context.raft_identity().unwrap();
     nodes[successor].0.stop().await;
     let result = nodes[leader].0.inner.membership.transfer_leadership(me.node_id, &raft, stopped.node_id).await;
     assert!(result.is_err(), "a stopped node took over: {result:?}");

@@ -6,7 +6,7 @@ use crate::finding_codes as codes;
 use crate::recovery::backup::check::{check_feature_level, verify_records};
 use crate::recovery::backup::error::RestoreError;
 use crate::recovery::backup::expiry::Expiry;
-use crate::recovery::backup::take::{MAX_STALL, headroom_bytes, internal, unlinked_file};
+use crate::recovery::backup::transfer::{MAX_STALL, headroom_bytes, unlinked_file};
 use crate::state::snapshot_codec::decode_record;
 use crate::write::path::WritePath;
 use futures::stream::{BoxStream, StreamExt};
@@ -124,7 +124,8 @@ pub(crate) fn finding(context: &Context) -> Option<Finding> {
     Some(Finding::new(Severity::Degraded, codes::RESTORE_UNFINISHED, problem, fix).public())
 }
 
-/// One restore. All its methods block.
+/// One restore. All its methods block. They fail with a [`Status`], because errors of the upload arrive in that form,
+/// and every error goes straight to the caller.
 struct Restore {
     context: Arc<Context>,
     write: Arc<WritePath>,
@@ -138,12 +139,12 @@ enum PreconditionError {
     #[error("a restore needs feature level {FEATURE_LEVEL}: upgrade and start all members")]
     FeatureLevel,
     #[error("the backup is too large: it has {entries} entries, and --max-index-entries is {max_entries}")]
-    TooManyEntries { entries: u64, max_entries: u64 },
+    TooManyEntries { entries: u64, max_entries: NonZeroU64 },
     #[error(
         "the backup is too large: it needs at least {min_bytes} bytes, and the index may take {max_bytes}; give all \
          nodes more memory, or raise --max-index-bytes"
     )]
-    TooLittleMemory { min_bytes: u64, max_bytes: u64 },
+    TooLittleMemory { min_bytes: u64, max_bytes: NonZeroU64 },
 }
 
 /// A backup that has arrived.
@@ -283,16 +284,17 @@ impl Restore {
             return Err(PreconditionError::FeatureLevel);
         }
         let entries = header.entries.saturating_sub(backup.expiry.age().expired_entries);
-        let max_entries = self.context.config.meta.max_entries;
         // In the flags and the log, a limit of 0 means no limit.
-        if max_entries > 0 && entries > max_entries {
+        if let Some(max_entries) = NonZeroU64::new(self.context.config.meta.max_entries)
+            && entries > max_entries.get()
+        {
             return Err(PreconditionError::TooManyEntries { entries, max_entries });
         }
-        let max_bytes = meta.max_bytes;
+        let Some(max_bytes) = NonZeroU64::new(meta.max_bytes) else { return Ok(()) };
         let min_bytes = backup.min_index_bytes(header, entries);
         // The estimate doesn't apply if the same entries have already fitted under an equal or lower limit.
-        let has_fitted_before = backup.max_bytes.is_some_and(|limit| limit.get() <= max_bytes);
-        if max_bytes > 0 && min_bytes > max_bytes && !has_fitted_before {
+        let has_fitted_before = backup.max_bytes.is_some_and(|limit| limit <= max_bytes);
+        if min_bytes > max_bytes.get() && !has_fitted_before {
             return Err(PreconditionError::TooLittleMemory { min_bytes, max_bytes });
         }
         Ok(())
@@ -416,6 +418,10 @@ fn read_from_start(mut file: &File) -> Result<BackupReader<BufReader<&File>>, Re
     let reader = BackupReader::new(BufReader::new(file), name)?;
     check_feature_level(name, reader.header())?;
     Ok(reader)
+}
+
+fn internal(error: impl std::error::Error) -> Status {
+    Status::internal(error.to_string())
 }
 
 fn invalid_file(error: RestoreError) -> Status {

@@ -124,7 +124,7 @@ fn fill_directory(
     let mut loader = SnapshotLoader::new(ids.hash_seed);
     let mut expiry = Expiry::at(wall_us());
     while let Some(bytes) = reader.next_record()? {
-        let number = writer.records();
+        let number = writer.record_count();
         let record = decode_record(bytes)
             .map_err(|source| ContentError::UndecodableRecord { number, source }.in_file(backup))?;
         expiry.push(&record);
@@ -145,9 +145,9 @@ fn fill_directory(
         cluster_id: ids.cluster_id,
         last: Some(header.last),
         membership: entry_codec::encode_members(Some(header.last), &membership)?,
-        records: writer.records(),
+        records: writer.record_count(),
         digest: header.digest,
-        taken_at_us: header.time_us,
+        time_us: header.time_us,
     };
     snapshot_codec::publish(writer, manifest)?;
     Ok(Restored {

@@ -7,15 +7,15 @@
 use crate::consensus::state_machine::{RESTART_PAUSE, SLICE_ENTRIES};
 use crate::context::Context;
 use crate::entry_codec;
+use crate::recovery::backup::transfer::{MAX_STALL, headroom_bytes, unlinked_file};
 use crate::runtime::wall_us;
 use crate::state::apply_thread::{ApplyHandle, SliceError, SnapshotPoint};
 use crate::state::snapshot_codec::encode_record;
 use prefixd_proto::admin as wire;
-use prefixd_storage::{BackupError, BackupHeader, BackupWriter, disk_free_bytes};
+use prefixd_storage::{BackupError, BackupHeader, BackupWriter, CodecError, disk_free_bytes};
 use std::fs::File;
-use std::io::{self, BufWriter, Read, Seek};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::io::{self, BufWriter, ErrorKind, Read, Seek};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc::error::SendTimeoutError;
@@ -36,10 +36,6 @@ const MAX_DOUBLINGS: u32 = 3;
 const MAX_IDLE_WAIT: Duration = Duration::from_secs(600);
 /// Interval at which a backup checks whether the Raft snapshot has finished.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The download or upload of a backup fails if it makes no progress for this long.
-pub(super) const MAX_STALL: Duration = Duration::from_secs(60);
-/// Disk space that a spool must leave free, in addition to the node's reserve.
-const SPARE_BYTES: u64 = 64 << 20;
 /// Upper estimate of the size of an entry in the file.
 const ENTRY_BYTES: u64 = 40;
 /// Name of the temporary file until it is unlinked.
@@ -76,11 +72,13 @@ impl Backups {
 
 /// Sends a backup, or the reason why it failed.
 async fn run_backup(context: Arc<Context>, sender: PartSender, one_at_a_time: OwnedMutexGuard<()>) {
-    let finished = context.stopping.run_until_cancelled(spool_and_send(&context, &sender)).await;
-    let result = finished.unwrap_or_else(|| Err(Status::unavailable("this node is stopping")));
+    let spool_path = context.config.data_dir.join(SPOOL_NAME);
+    let finished = context.stopping.run_until_cancelled(spool_and_send(&context, &spool_path, &sender)).await;
+    let result = finished.unwrap_or(Err(TakeError::Stopping));
     // A stalled receiver may never read the error, and must not block the next backup.
     drop(one_at_a_time);
-    if let Err(status) = result {
+    if let Err(error) = result {
+        let status = error.to_status(&spool_path);
         tracing::warn!(code = ?status.code(), why = status.message(), "backup failed");
         // Fails if the receiver is gone.
         _ = sender.send(Err(status)).await;
@@ -95,13 +93,13 @@ pub(super) struct Source<'a> {
     pub(super) spool_path: &'a Path,
 }
 
-fn backup_header(source: &Source<'_>, point: &SnapshotPoint) -> Result<BackupHeader, Status> {
-    let last = point.at.ok_or_else(|| Status::failed_precondition("nothing was applied on this node yet"))?;
-    let membership = entry_codec::encode_members(point.membership_at, &point.membership);
+fn backup_header(source: &Source<'_>, point: &SnapshotPoint) -> Result<BackupHeader, TakeError> {
+    let last = point.at.ok_or(TakeError::NothingApplied)?;
+    let membership = entry_codec::encode_members(point.membership_at, &point.membership)?;
     Ok(BackupHeader {
         cluster_id: source.cluster_id,
         last,
-        membership: membership.map_err(internal)?,
+        membership,
         digest: point.digest,
         time_us: point.time_us,
         taken_at_us: wall_us(),
@@ -117,21 +115,16 @@ fn backup_header(source: &Source<'_>, point: &SnapshotPoint) -> Result<BackupHea
 }
 
 /// Writes the spool, and sends it.
-async fn spool_and_send(context: &Context, sender: &PartSender) -> Result<(), Status> {
-    let cluster_id = context.raft().map(|(me, _)| me.cluster_id).ok_or_else(|| {
-        Status::failed_precondition(format!(
-            "this node belongs to no cluster yet: {}",
-            context.unready_reason().unwrap_or_default()
-        ))
-    })?;
+async fn spool_and_send(context: &Context, spool_path: &Path, sender: &PartSender) -> Result<(), TakeError> {
+    let Some(cluster_id) = context.raft_identity().map(|me| me.cluster_id) else {
+        return Err(TakeError::NoCluster { unready_reason: context.unready_reason() });
+    };
     check_disk_space(context)?;
-    let path = context.config.data_dir.join(SPOOL_NAME);
-    let source = Source { state: &context.state, cluster_id, node_name: &context.config.node_name, spool_path: &path };
+    let source = Source { state: &context.state, cluster_id, node_name: &context.config.node_name, spool_path };
     let (file, point) = spool_with_retries(&source, context.config.limits.snapshot_preimage_entries, sender).await?;
     tracing::info!(index = point.at.map(|pos| pos.index), entries = point.totals.entries, "a backup is sent");
     let sender = sender.clone();
-    let sent = tokio::task::spawn_blocking(move || send_file(file, &sender)).await;
-    sent.map_err(internal)?.map_err(|error| error.to_status(&path))
+    tokio::task::spawn_blocking(move || send_file(file, &sender)).await?
 }
 
 /// Makes up to [`MAX_ATTEMPTS`] attempts to write a spool. Returns it with the point at which its snapshot was begun.
@@ -139,7 +132,7 @@ async fn spool_with_retries(
     source: &Source<'_>,
     mut preimage_limit: usize,
     sender: &PartSender,
-) -> Result<(File, SnapshotPoint), Status> {
+) -> Result<(File, SnapshotPoint), TakeError> {
     let max_preimage_limit = preimage_limit.saturating_mul(1 << MAX_DOUBLINGS);
     for _ in 0..MAX_ATTEMPTS {
         let point = begin_when_idle(source.state, preimage_limit, sender).await?;
@@ -150,10 +143,7 @@ async fn spool_with_retries(
         }
         tokio::time::sleep(RESTART_PAUSE).await;
     }
-    Err(Status::aborted(format!(
-        "too much changed while the index was walked, {MAX_ATTEMPTS} times in a row; take the backup from a node \
-         that is less busy"
-    )))
+    Err(TakeError::TooManyAttempts)
 }
 
 /// Writes the snapshot that was begun at `point` into a spool, and ends the snapshot.
@@ -161,12 +151,12 @@ pub(super) async fn spool(
     source: &Source<'_>,
     point: &SnapshotPoint,
     sender: &PartSender,
-) -> Result<SpoolResult, Status> {
+) -> Result<SpoolResult, TakeError> {
     let header = match backup_header(source, point) {
         Ok(header) => header,
-        Err(status) => {
+        Err(error) => {
             source.state.end_snapshot(point).await;
-            return Err(status);
+            return Err(error);
         }
     };
     let state = source.state.clone();
@@ -175,7 +165,7 @@ pub(super) async fn spool(
     let sender = sender.clone();
     let written = tokio::task::spawn_blocking(move || write_spool(&state, &task_point, &header, &path, &sender)).await;
     source.state.end_snapshot(point).await;
-    written.map_err(internal)?.map_err(|error| error.to_status(source.spool_path))
+    written?
 }
 
 /// Waits until no other snapshot is being written, and begins the snapshot for a backup.
@@ -183,72 +173,100 @@ async fn begin_when_idle(
     state: &ApplyHandle,
     preimage_limit: usize,
     sender: &PartSender,
-) -> Result<SnapshotPoint, Status> {
+) -> Result<SnapshotPoint, TakeError> {
     let began = tokio::time::Instant::now();
     while began.elapsed() < MAX_IDLE_WAIT {
         if sender.is_closed() {
-            return Err(Status::cancelled(SpoolError::ReceiverGone.to_string()));
+            return Err(TakeError::ReceiverGone);
         }
-        let point =
-            state.begin_snapshot_if_idle(preimage_limit).await.map_err(|e| Status::unavailable(e.to_string()))?;
+        let point = state.begin_snapshot_if_idle(preimage_limit).await.map_err(TakeError::BeginSnapshot)?;
         if let Some(point) = point {
             return Ok(point);
         }
         tokio::time::sleep(IDLE_POLL_INTERVAL).await;
     }
-    Err(Status::unavailable(format!("a snapshot was being written for {MAX_IDLE_WAIT:?}; try again")))
+    Err(TakeError::NeverIdle)
 }
 
-/// Total disk space that the temporary file of a backup or a restore must leave free.
-pub(super) fn headroom_bytes(context: &Context) -> u64 {
-    context.disk_space.reserve_bytes().saturating_add(SPARE_BYTES)
-}
-
-fn check_disk_space(context: &Context) -> Result<(), Status> {
+fn check_disk_space(context: &Context) -> Result<(), TakeError> {
     let dir = &context.config.data_dir;
     let spool_bytes = context.state.published.summary().totals.entries.saturating_mul(ENTRY_BYTES);
     let needed = spool_bytes.saturating_add(headroom_bytes(context));
     match disk_free_bytes(dir) {
-        Ok(free) if free < needed => Err(Status::resource_exhausted(format!(
-            "{} has {free} bytes free, but the backup needs {needed} of temporary space: take the backup from \
-             another node",
-            dir.display()
-        ))),
+        Ok(free) if free < needed => Err(TakeError::LowDiskSpace { dir: dir.clone(), free, needed }),
         Ok(_) => Ok(()),
-        Err(error) => Err(Status::internal(format!("{}: {error}", dir.display()))),
+        Err(source) => Err(TakeError::UnknownDiskSpace { dir: dir.clone(), source }),
     }
 }
 
-/// The reason why a spool wasn't written or sent.
+/// The reason why a backup wasn't taken or sent.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum SpoolError {
+pub(super) enum TakeError {
+    #[error("this node belongs to no cluster yet: {}", unready_reason.as_deref().unwrap_or_default())]
+    NoCluster { unready_reason: Option<String> },
+    #[error("nothing was applied on this node yet")]
+    NothingApplied,
+    #[error("this node is stopping")]
+    Stopping,
+    #[error(
+        "{} has {free} bytes free, but the backup needs {needed} of temporary space: take the backup from another node",
+        dir.display()
+    )]
+    LowDiskSpace { dir: PathBuf, free: u64, needed: u64 },
+    #[error("{}: {source}", dir.display())]
+    UnknownDiskSpace { dir: PathBuf, source: io::Error },
+    #[error("a snapshot was being written for {MAX_IDLE_WAIT:?}; try again")]
+    NeverIdle,
+    /// Preempted attempts count too, because many changes also cause frequent Raft snapshots.
+    #[error(
+        "too much changed while the index was walked, {MAX_ATTEMPTS} times in a row; take the backup from a node \
+         that is less busy"
+    )]
+    TooManyAttempts,
     #[error("the receiver read no data for {MAX_STALL:?}")]
     ReceiverStalled,
     #[error("the receiver has gone")]
     ReceiverGone,
     #[error(transparent)]
-    Io(#[from] io::Error),
+    BeginSnapshot(io::Error),
+    #[error(transparent)]
+    EncodeMembers(#[from] CodecError),
+    #[error(transparent)]
+    Walk(SliceError),
+    #[error(transparent)]
+    SpoolFormat(BackupError),
+    #[error(transparent)]
+    SpoolIo(#[from] io::Error),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
 }
 
-impl SpoolError {
+impl TakeError {
+    /// Converts the error for the receiver. Failures to fill or read the spool are prefixed with its path.
     fn to_status(&self, spool_path: &Path) -> Status {
         let path = spool_path.display();
+        let message = self.to_string();
         match self {
-            Self::ReceiverStalled => Status::deadline_exceeded(self.to_string()),
-            Self::ReceiverGone => Status::cancelled(self.to_string()),
-            Self::Io(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
-                Status::resource_exhausted(format!("{path}: {error}; take the backup from another node"))
+            Self::NoCluster { .. } | Self::NothingApplied => Status::failed_precondition(message),
+            Self::Stopping | Self::NeverIdle | Self::BeginSnapshot(_) => Status::unavailable(message),
+            Self::LowDiskSpace { .. } => Status::resource_exhausted(message),
+            Self::TooManyAttempts => Status::aborted(message),
+            Self::ReceiverStalled => Status::deadline_exceeded(message),
+            Self::ReceiverGone => Status::cancelled(message),
+            Self::UnknownDiskSpace { .. } | Self::EncodeMembers(_) | Self::Task(_) => Status::internal(message),
+            Self::SpoolIo(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+                Status::resource_exhausted(format!("{path}: {message}; take the backup from another node"))
             }
-            Self::Io(error) => Status::internal(format!("{path}: {error}")),
+            Self::Walk(_) | Self::SpoolFormat(_) | Self::SpoolIo(_) => Status::internal(format!("{path}: {message}")),
         }
     }
 }
 
-impl From<BackupError> for SpoolError {
+impl From<BackupError> for TakeError {
     fn from(error: BackupError) -> Self {
         match error {
-            BackupError::Io { source, .. } => Self::Io(source),
-            other => Self::Io(io::Error::other(other)),
+            BackupError::Io { source, .. } => Self::SpoolIo(source),
+            other => Self::SpoolFormat(other),
         }
     }
 }
@@ -269,19 +287,19 @@ pub(super) fn write_spool(
     header: &BackupHeader,
     path: &Path,
     sender: &PartSender,
-) -> Result<SpoolResult, SpoolError> {
+) -> Result<SpoolResult, TakeError> {
     let spool = BufWriter::with_capacity(PART_BYTES, unlinked_file(path)?);
     let mut writer = BackupWriter::begin(spool, path, header)?;
     let mut walked_entries = 0u64;
     loop {
         if sender.is_closed() {
-            return Err(SpoolError::ReceiverGone);
+            return Err(TakeError::ReceiverGone);
         }
         let slice = match state.next_slice(point, SLICE_ENTRIES) {
             Ok(slice) => slice,
             Err(SliceError::TooManyChanges) => return Ok(SpoolResult::TooManyChanges),
             Err(SliceError::Aborted) => return Ok(SpoolResult::Preempted),
-            Err(error @ SliceError::ThreadEnded) => return Err(io::Error::other(error).into()),
+            Err(error @ SliceError::ThreadEnded) => return Err(TakeError::Walk(error)),
         };
         for record in &slice.records {
             writer.put(&encode_record(record)?)?;
@@ -297,16 +315,8 @@ pub(super) fn write_spool(
     Ok(SpoolResult::Complete(spool.into_inner().map_err(io::IntoInnerError::into_error)?))
 }
 
-/// Creates a file that is removed when it is closed or the process dies. Overwrites a file that a crash has left
-/// at `path`.
-pub(super) fn unlinked_file(path: &Path) -> io::Result<File> {
-    let file = File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(path)?;
-    std::fs::remove_file(path)?;
-    Ok(file)
-}
-
 /// Sends a spool in parts. Blocking.
-fn send_file(mut file: File, sender: &PartSender) -> Result<(), SpoolError> {
+fn send_file(mut file: File, sender: &PartSender) -> Result<(), TakeError> {
     file.rewind()?;
     let runtime = tokio::runtime::Handle::current();
     loop {
@@ -317,12 +327,8 @@ fn send_file(mut file: File, sender: &PartSender) -> Result<(), SpoolError> {
         let part = wire::BackupPart { data, walked_entries: 0 };
         match runtime.block_on(sender.send_timeout(Ok(part), MAX_STALL)) {
             Ok(()) => {}
-            Err(SendTimeoutError::Timeout(_)) => return Err(SpoolError::ReceiverStalled),
-            Err(SendTimeoutError::Closed(_)) => return Err(SpoolError::ReceiverGone),
+            Err(SendTimeoutError::Timeout(_)) => return Err(TakeError::ReceiverStalled),
+            Err(SendTimeoutError::Closed(_)) => return Err(TakeError::ReceiverGone),
         }
     }
-}
-
-pub(super) fn internal(error: impl ToString) -> Status {
-    Status::internal(error.to_string())
 }

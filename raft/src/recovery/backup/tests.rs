@@ -328,6 +328,6 @@ async fn a_refused_backup_does_not_block_the_next() {
     let (parts, _receiver) = tokio::sync::mpsc::channel(1);
     let point = state.begin_snapshot_if_idle(1_000).await.unwrap().unwrap();
     let refused = spool(&source, &point, &parts).await.err().unwrap();
-    assert_eq!(refused.message(), "nothing was applied on this node yet");
+    assert_eq!(refused.to_string(), "nothing was applied on this node yet");
     assert!(state.begin_snapshot_if_idle(1_000).await.unwrap().is_some());
 }

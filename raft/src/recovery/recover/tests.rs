@@ -90,7 +90,7 @@ async fn turns_one_disk_of_three_into_a_new_cluster() {
     // A second recovery is refused.
     let again = opened(dir.path());
     assert!(
-        matches!(again.assess(&BTreeMap::new()), RecoveryAssessment::Refuse(why) if why.contains("nothing is lost"))
+        matches!(again.assess(&BTreeMap::new()), RecoveryAssessment::Pointless(why) if why.contains("nothing is lost"))
     );
 }
 

@@ -54,8 +54,8 @@ async fn taken(machine: &StateMachine) -> SnapshotFile {
     machine.clone().get_snapshot_builder().await.build_snapshot().await.unwrap().snapshot
 }
 
-async fn chunks_of(file: &SnapshotFile) -> Vec<Result<wire::SnapshotChunk, Infallible>> {
-    file.chunks(wire::SnapshotHead::default(), None).skip(1).map(Ok).collect().await
+async fn chunks_of(source: &StateMachine, file: &SnapshotFile) -> Vec<Result<wire::SnapshotChunk, Infallible>> {
+    file.chunks(wire::SnapshotHead::default(), source.snapshots.clone()).skip(1).map(Ok).collect().await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -64,7 +64,7 @@ async fn snapshot_round_trips_over_the_wire() {
     let sent = taken(&source).await;
     let target = tempfile::tempdir().unwrap();
     let store = Arc::new(SnapshotStore::open(target.path()).unwrap().0);
-    let chunks = futures::stream::iter(chunks_of(&sent).await);
+    let chunks = futures::stream::iter(chunks_of(&source, &sent).await);
     let got = receive(store.clone(), CLUSTER, &sent.wire_manifest().unwrap(), chunks).await.unwrap();
     assert!(Arc::ptr_eq(&store.latest().unwrap(), &got.0));
     let index = got.load(99).unwrap();
@@ -78,7 +78,7 @@ async fn rejects_truncated_foreign_and_altered_snapshots() {
     let (_dir, source) = machine(200).await;
     let sent = taken(&source).await;
     let manifest = sent.wire_manifest().unwrap();
-    let whole = chunks_of(&sent).await;
+    let whole = chunks_of(&source, &sent).await;
     let target = tempfile::tempdir().unwrap();
     let store = Arc::new(SnapshotStore::open(target.path()).unwrap().0);
     let refused = async |cluster: u128, manifest: &[u8], chunks: Vec<Result<wire::SnapshotChunk, Infallible>>| {

@@ -35,7 +35,7 @@ impl CommandSubmitter for Script {
         answer.map(|index| CommittedCommand { index, ..CommittedCommand::default() })
     }
 
-    async fn applied(&self, _index: u64, _until: Instant) -> bool {
+    async fn wait_until_applied(&self, _index: u64, _until: Instant) -> bool {
         true
     }
 
@@ -89,8 +89,13 @@ fn without_leader() -> Arc<Script> {
     Arc::new(Script { answers: Mutex::new(answers), ..Script::default() })
 }
 
-fn limits(queue_bytes: usize) -> IngestLimits {
-    IngestLimits { batch_bytes: 1 << 20, queue_bytes, timeout: Duration::from_secs(5), default_ack: DefaultAck::Commit }
+fn limits(max_pending_bytes: usize) -> IngestLimits {
+    IngestLimits {
+        batch_bytes: 1 << 20,
+        max_pending_bytes,
+        timeout: Duration::from_secs(5),
+        default_ack: DefaultAck::Commit,
+    }
 }
 
 fn sessions() -> impl FnMut() -> u128 {

@@ -2,14 +2,14 @@
 //! machine.
 
 use crate::settings::table::RouterSettings;
-use prefixd_net::BaseUrl;
+use prefixd_net::{BaseUrl, FlagFile};
 use prefixd_proto::finding::{Finding, Severity};
 use prefixd_routing::finding_codes::NO_FRONTEND;
 use prefixd_routing::router::AdmissionConfig;
 use prefixd_server::config::extension::Requirements;
 use prefixd_server::config::raw::RawSettings;
+use prefixd_server::config::settings::PortSetting;
 use prefixd_server::config::{Problem, Settings};
-use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -49,16 +49,19 @@ impl RouterSettings {
         }
     }
 
-    /// Returns the ports that are turned on, each with the key of its setting.
-    fn ports(&self) -> Vec<(&'static str, SocketAddr)> {
+    /// Returns the ports that are turned on.
+    fn ports(&self) -> Vec<PortSetting> {
         let optional = [
             ("endpoint_picker_addr", self.endpoint_picker_addr),
             ("endpoint_picker_health_addr", self.endpoint_picker_health_addr),
             ("route_addr", self.route_addr),
             ("proxy_addr", self.proxy_addr),
         ];
-        let mut ports: Vec<_> = optional.into_iter().filter_map(|(key, addr)| Some((key, addr?))).collect();
-        ports.extend(self.pool_picker_addrs.iter().map(|(_, addr)| ("pool_picker_addrs", *addr)));
+        let mut ports: Vec<_> =
+            optional.into_iter().filter_map(|(key, addr)| Some(PortSetting { key, addr: addr? })).collect();
+        ports.extend(
+            self.pool_picker_addrs.iter().map(|(_, addr)| PortSetting { key: "pool_picker_addrs", addr: *addr }),
+        );
         ports
     }
 
@@ -67,10 +70,10 @@ impl RouterSettings {
         let has_picker = self.endpoint_picker_addr.is_some() || !self.pool_picker_addrs.is_empty();
         let mut output_files = Vec::new();
         if let Some(path) = self.access_log.clone().filter(|path| path != Path::new("-")) {
-            output_files.push(("--access-log", path));
+            output_files.push(FlagFile { flag: "access-log", path });
         }
         if let Some(path) = self.record_trace.clone() {
-            output_files.push(("--record-trace", path));
+            output_files.push(FlagFile { flag: "record-trace", path });
         }
         Requirements {
             ports: self.ports(),
@@ -86,7 +89,7 @@ impl RouterSettings {
 
     /// Rejects engines whose address is a port of this node.
     fn check_engine_addresses(&self, node: &Settings, problems: &mut Vec<Problem>) {
-        for (key, addr) in node.ports().into_iter().chain(self.ports()) {
+        for PortSetting { key, addr } in node.ports().into_iter().chain(self.ports()) {
             let is_here = |url: &BaseUrl| match url.ip() {
                 Some(ip) if !addr.ip().is_unspecified() => ip == addr.ip(),
                 _ => url.is_loopback() && (addr.ip().is_loopback() || addr.ip().is_unspecified()),
@@ -109,7 +112,7 @@ impl RouterSettings {
 
     /// Warns about the ports that other machines can use without a token.
     pub fn log_open_ports(&self, node: &Settings) {
-        for (key, addr) in self.ports().into_iter().filter(|(_, addr)| !addr.ip().is_loopback()) {
+        for PortSetting { key, addr } in self.ports().into_iter().filter(|port| !port.addr.ip().is_loopback()) {
             let needs_token = match key {
                 "endpoint_picker_health_addr" => continue,
                 "endpoint_picker_addr" | "pool_picker_addrs" if self.insecure_endpoint_picker => false,
@@ -126,7 +129,7 @@ impl RouterSettings {
         if self.insecure_anonymous_clients || node.tenant_token_file.is_some() {
             return;
         }
-        for (key, addr) in self.ports().into_iter().filter(|(_, addr)| !addr.ip().is_loopback()) {
+        for PortSetting { key, addr } in self.ports().into_iter().filter(|port| !port.addr.ip().is_loopback()) {
             let risk = match key {
                 "endpoint_picker_health_addr" => continue,
                 "endpoint_picker_addr" | "pool_picker_addrs" if self.insecure_endpoint_picker => continue,

@@ -155,12 +155,12 @@ impl InternalState {
         }
         let LookupRouteRequest { tenant_id, model_id, prompt_text, .. } = lookup;
         let deadline = tokio::time::Instant::now() + tokenizers.limits().timeout;
-        match kind {
-            PromptKind::Completion => {
-                tokenizers.completion_tokens(tenant_id, model_id, prompt_text, deadline).await.ok()
-            }
-            PromptKind::ChatMessage => tokenizers.message_tokens(tenant_id, model_id, prompt_text, deadline).await.ok(),
-        }
+        let tokenized = match kind {
+            PromptKind::Completion => tokenizers.completion_tokens(tenant_id, model_id, prompt_text, deadline).await,
+            PromptKind::ChatMessage => tokenizers.message_tokens(tenant_id, model_id, prompt_text, deadline).await,
+        };
+        // A real lookup also proceeds without tokens.
+        tokenized.ok()
     }
 
     /// Reads the whole body within the timeout.
@@ -245,8 +245,8 @@ async fn run_probe(state: InternalState, request: Request) -> Result<Response, E
     let busy = |_| unavailable("too many concurrent probes");
     let permit = state.probe_permits.clone().try_acquire_owned().map_err(busy)?;
     // Runs in its own task, so that it removes its block even if the client disconnects.
-    let report = tokio::spawn(probe::run(state.node()?.clone(), probe, permit)).await.map_err(internal_error)?;
-    encode_json(&report).map(json_response)
+    let response = tokio::spawn(probe::run(state.node()?.clone(), probe, permit)).await.map_err(internal_error)?;
+    encode_json(&response).map(json_response)
 }
 
 async fn explain_lookup(State(state): State<InternalState>, request: Request) -> Result<Response, ErrorResponse> {

@@ -23,7 +23,7 @@ const REMOVAL_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct ProbeRequest {
-    /// The caller's name for the cache under test. It is only used in the replica id and echoed in the report.
+    /// The caller's name for the cache under test. It is only used in the replica id and echoed in the response.
     backend: String,
     model: String,
     hash_scheme: String,
@@ -34,7 +34,7 @@ pub(super) struct ProbeRequest {
 
 /// Response body: the result of each stage.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-pub(super) struct ProbeReport {
+pub(super) struct ProbeResponse {
     backend: String,
     /// The proposal of the block.
     ingest: StageResult,
@@ -46,7 +46,7 @@ pub(super) struct ProbeReport {
     errors: Vec<StageError>,
 }
 
-impl ProbeReport {
+impl ProbeResponse {
     fn passed(backend: String) -> Self {
         Self { backend, ingest: StageResult::Ok, routing: StageResult::Ok, t2: StageResult::Skipped, errors: vec![] }
     }
@@ -61,8 +61,15 @@ enum StageResult {
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Stage {
+    Ingest,
+    Routing,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize)]
 struct StageError {
-    stage: &'static str,
+    stage: Stage,
     message: String,
 }
 
@@ -88,7 +95,7 @@ pub(super) fn decode(text: &[u8]) -> Result<ProbeRequest, DecodeError> {
 }
 
 /// Runs the stages in order, up to the first that fails. `permit` is held until the block is removed.
-pub(super) async fn run(node: Node, request: ProbeRequest, permit: OwnedSemaphorePermit) -> ProbeReport {
+pub(super) async fn run(node: Node, request: ProbeRequest, permit: OwnedSemaphorePermit) -> ProbeResponse {
     let hash: [u8; 16] = rand::rng().random();
     let block = Probe {
         replica: format!("{REPLICA_PREFIX}{}", request.backend),
@@ -101,11 +108,11 @@ pub(super) async fn run(node: Node, request: ProbeRequest, permit: OwnedSemaphor
     if let Err(error) = node.propose(Command::Probe(block.clone())).await {
         // A failed proposal may still be applied.
         tokio::spawn(retry_removal(node, removal, permit));
-        return ProbeReport {
+        return ProbeResponse {
             ingest: StageResult::Failed,
             routing: StageResult::Skipped,
-            errors: vec![StageError { stage: "ingest", message: error.to_string() }],
-            ..ProbeReport::passed(request.backend)
+            errors: vec![StageError { stage: Stage::Ingest, message: error.to_string() }],
+            ..ProbeResponse::passed(request.backend)
         };
     }
     let is_found =
@@ -115,13 +122,13 @@ pub(super) async fn run(node: Node, request: ProbeRequest, permit: OwnedSemaphor
     }
     if !is_found {
         let message = "the block was committed and applied, but a lookup does not find it".into();
-        return ProbeReport {
+        return ProbeResponse {
             routing: StageResult::Failed,
-            errors: vec![StageError { stage: "routing", message }],
-            ..ProbeReport::passed(request.backend)
+            errors: vec![StageError { stage: Stage::Routing, message }],
+            ..ProbeResponse::passed(request.backend)
         };
     }
-    ProbeReport::passed(request.backend)
+    ProbeResponse::passed(request.backend)
 }
 
 /// Retries the removal of a block in the background.
@@ -165,8 +172,8 @@ mod tests {
 
     #[test]
     fn omits_errors_if_there_are_none() {
-        let stage_error = StageError { stage: "routing", message: "lost".into() };
-        let report = ProbeReport {
+        let stage_error = StageError { stage: Stage::Routing, message: "lost".into() };
+        let response = ProbeResponse {
             backend: "b".into(),
             ingest: StageResult::Ok,
             routing: StageResult::Failed,
@@ -175,8 +182,8 @@ mod tests {
         };
         let stages = r#""backend":"b","ingest":"ok","routing":"failed","t2":"skipped""#;
         let errors = r#""errors":[{"stage":"routing","message":"lost"}]"#;
-        assert_eq!(serde_json::to_string(&report).unwrap(), format!("{{{stages},{errors}}}"));
-        let without_errors = ProbeReport { errors: vec![], ..report };
+        assert_eq!(serde_json::to_string(&response).unwrap(), format!("{{{stages},{errors}}}"));
+        let without_errors = ProbeResponse { errors: vec![], ..response };
         assert_eq!(serde_json::to_string(&without_errors).unwrap(), format!("{{{stages}}}"));
     }
 }

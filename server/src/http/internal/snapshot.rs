@@ -77,7 +77,7 @@ fn replica(row: &ReplicaSummary) -> Replica {
         pressure: stats.pressure,
         last_update: time_format::rfc3339(last_update_us),
         prefix_count: row.entries,
-        last_event_at: time_format::rfc3339(row.last_event_us),
+        last_event_at: time_format::rfc3339(row.last_event_us.unwrap_or(0)),
         stats_reported: row.stats.is_some(),
         t2_hit_tokens: stats.t2_hit_tokens,
         t2_query_tokens: stats.t2_query_tokens,
@@ -93,7 +93,7 @@ struct TenantTotals {
 /// All tenants with prefixes or replicas. The hit rate is the mean of the replicas that reported stats.
 fn tenants(summary: &IndexSummary) -> Vec<Tenant> {
     let mut by_name: BTreeMap<&str, TenantTotals> = BTreeMap::new();
-    for (tenant, prefixes) in &summary.tenants {
+    for (tenant, prefixes) in &summary.prefixes_by_tenant {
         by_name.entry(tenant.as_ref()).or_default().prefixes = *prefixes;
     }
     for row in &summary.replicas {
@@ -136,7 +136,7 @@ mod tests {
             replica: replica.into(),
             stats,
             entries: 2,
-            last_event_us: 1_000_000,
+            last_event_us: Some(1_000_000),
         };
         let stats = |hit_rate, liveness_us| {
             let stats = Stats { hit_rate, cache_memory_bytes: 9, t2_query_tokens: 4, ..Stats::default() };
@@ -144,7 +144,7 @@ mod tests {
         };
         let summary = IndexSummary {
             replicas: vec![row("r1", stats(0.5, 2_000_000)), row("r2", stats(0.25, 3_000_000)), row("r3", None)],
-            tenants: vec![("t".into(), 5)],
+            prefixes_by_tenant: [("t".into(), 5)].into(),
             total_prefixes: 5,
         };
         let document = serde_json::to_value(document(&summary)).unwrap();

@@ -171,12 +171,8 @@ pub(crate) struct LiveStateWriter {
 impl LiveStateWriter {
     fn spawn(socket: UnixStream, frames: Frames) -> Self {
         let finishing = CancellationToken::new();
-        let until_finished =
-            futures::stream::unfold((frames, finishing.clone()), |(mut frames, finishing)| async move {
-                let frame = next_frame(&mut frames, &finishing).await?;
-                Some((frame, (frames, finishing)))
-            });
-        Self { finishing, task: tokio::spawn(channel::write_frames(socket, until_finished.boxed())) }
+        let frames = until_finished(frames, finishing.clone());
+        Self { finishing, task: tokio::spawn(channel::write_frames(socket, frames)) }
     }
 
     /// Sends the updates that are still queued, which the exit of the process would lose.
@@ -185,6 +181,15 @@ impl LiveStateWriter {
         // Live state is best effort, so a successor that doesn't read must not block the exit.
         _ = tokio::time::timeout(FLUSH_TIMEOUT, self.task).await;
     }
+}
+
+/// Ends a stream once `finishing` is cancelled and no frame is ready.
+fn until_finished(frames: Frames, finishing: CancellationToken) -> Frames {
+    futures::stream::unfold((frames, finishing), |(mut frames, finishing)| async move {
+        let frame = next_frame(&mut frames, &finishing).await?;
+        Some((frame, (frames, finishing)))
+    })
+    .boxed()
 }
 
 /// Waits for the next frame. Once `finishing` is cancelled, returns `None` instead of waiting.

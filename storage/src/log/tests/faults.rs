@@ -262,7 +262,7 @@ fn the_stored_committed_position_is_within_the_log() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path());
     let (release, hook) = DelayedSync::new();
-    let slow = LogOptions { fault_hook: Some(hook.clone()), group_max_records: 2, ..options() };
+    let slow = LogOptions { fault_hook: Some(hook.clone()), batch_max_records: 2, ..options() };
     let store = RedbLog::open(dir.path(), slow).unwrap();
     hook.active.store(true, Ordering::SeqCst);
     let (sender, receiver) = channel();

@@ -97,7 +97,7 @@ fn agrees_with_the_model() {
         let mut random = StdRng::seed_from_u64(seed.wrapping_add(round));
         let mut fixture = RedbFixture::create();
         fixture.options.record_cache_bytes = random.random_range(0..2000);
-        fixture.options.group_max_records = random.random_range(1..50);
+        fixture.options.batch_max_records = random.random_range(1..50);
         let (mut model, mut term) = (Model::default(), 1);
         let mut store = fixture.open();
         for step in 0..150 {

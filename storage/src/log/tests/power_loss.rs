@@ -196,7 +196,7 @@ fn test_power_losses(seed: u64) -> usize {
         let faulty = LogOptions {
             fault_hook: Some(hook.clone()),
             record_cache_bytes: 500,
-            group_max_records: random.random_range(1..30),
+            batch_max_records: random.random_range(1..30),
             ..options()
         };
         match RedbLog::open(dir.path(), faulty) {

@@ -40,8 +40,8 @@ async fn has_requests_keys_and_events() {
 
     let name = site.engines[0].to_string();
     let (_, public) = site.server.get("/").await;
-    assert!(shown.index.verdict.summary.contains(&name));
-    assert!(public.starts_with(&shown.index.verdict.title) && !public.contains(&name), "{public}");
+    assert!(shown.index.summary.explanation.contains(&name));
+    assert!(public.starts_with(&shown.index.summary.title) && !public.contains(&name), "{public}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

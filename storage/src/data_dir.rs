@@ -24,7 +24,7 @@ use crate::atomic_file::{parent, remove_durably, sync_dir};
 use crate::failure::{FailureKind, kind_of};
 use crate::identity::{Identity, IdentityError, Promise};
 use crate::log::{LogOptions, OpenError, RedbLog, STORE_FILE_NAME, WITNESS_FILE_NAME, is_unused_witness};
-use crate::rejected_dir::RejoinHelp;
+use crate::refused_dir::RejoinHelp;
 
 mod damaged;
 mod restoring;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::atomic_file::{parent, read_synced, remove_durably, write_atomically};
 use crate::codec::{self, CodecError, Magic};
 use crate::log::LogPos;
-use crate::rejected_dir::RejoinHelp;
+use crate::refused_dir::RejoinHelp;
 
 const IDENTITY_MAGIC: Magic = *b"PFID";
 const PROMISE_MAGIC: Magic = *b"PFPR";

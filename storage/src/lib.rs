@@ -15,7 +15,7 @@ pub mod data_dir;
 pub mod failure;
 pub mod identity;
 pub mod log;
-pub mod rejected_dir;
+pub mod refused_dir;
 pub mod snapshot;
 
 #[cfg(test)]
@@ -35,5 +35,5 @@ pub use log::{
     FaultHook, LogError, LogFile, LogOptions, LogPos, LogRecord, LogState, LogStats, LogStore, OnDurable, OpenError,
     RedbLog, Vote,
 };
-pub use rejected_dir::{RejoinHelp, move_aside};
+pub use refused_dir::{RejoinHelp, move_aside};
 pub use snapshot::{Generation, SetAsideGeneration, SnapshotError, SnapshotManifest, SnapshotStore, SnapshotWriter};

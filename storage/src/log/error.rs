@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::codec::{ChecksumMismatch, CodecError};
 use crate::failure::StorageFailure;
 use crate::log::LogPos;
-use crate::rejected_dir::RejoinHelp;
+use crate::refused_dir::RejoinHelp;
 
 /// Error of a call on an open log.
 #[derive(Clone, Debug, thiserror::Error)]

@@ -67,7 +67,7 @@ impl IngestCounters {
 
     pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let updates = self.updates.load(Relaxed);
-        counter(encoder, "prefixd_ingest_updates", "Updates received by ReportCacheState", updates)?;
+        counter(encoder, "prefixd_ingest_updates", "Updates received, including heartbeats", updates)?;
         let events = self.events.load(Relaxed);
         counter(encoder, "prefixd_ingest_events", "Events received by PublishEvent", events)?;
         let drops = DropReason::ALL.map(|reason| (reason.as_str(), &self.drops[reason as usize]));

@@ -179,6 +179,7 @@ fn wrong_disk(member: &MemberStatus) -> Option<String> {
 }
 
 fn no_quorum(voters: &Voters<'_>, list: &ListMembersResponse) -> Finding {
+    let finding = |problem: String, fix: &str| Finding::new(Severity::WritesDown, codes::NO_QUORUM, problem, fix);
     let (intact, with_wrong_disk): (Vec<&MemberStatus>, Vec<_>) =
         voters.missing.iter().partition(|voter| wrong_disk(voter).is_none());
     let needed = voters.quorum() - voters.answering.len();
@@ -191,9 +192,9 @@ fn no_quorum(voters: &Voters<'_>, list: &ListMembersResponse) -> Finding {
              `prefixd ctl recover --yes` on a surviving node",
             join_names(&with_wrong_disk)
         );
-        return Finding::new(Severity::WritesDown, codes::NO_QUORUM, problem, fix);
+        return finding(problem, &fix);
     }
-    Finding::new(Severity::WritesDown, codes::NO_QUORUM, voters.describe(), fix_for_missing(&intact, needed, list))
+    finding(voters.describe(), &fix_for_missing(&intact, needed, list))
 }
 
 fn missing_voters(voters: &Voters<'_>, list: &ListMembersResponse) -> Option<Finding> {
@@ -253,26 +254,28 @@ fn member_behind(member: &MemberStatus) -> Option<Finding> {
 }
 
 fn unready_member(status: &StatusResponse, member: &MemberStatus) -> Finding {
+    let finding = |problem: String, fix: &str| Finding::new(Severity::Degraded, codes::NODE_NOT_READY, problem, fix);
     let name = &member.name;
     if member.node_id == status.node_id {
         let problem = format!("{name} is not ready: {}", status.unready_reason);
-        return Finding::new(Severity::Degraded, codes::NODE_NOT_READY, problem, NO_FIX);
+        return finding(problem, NO_FIX);
     }
     let fix = format!("run `prefixd ctl --admin {} status` for the reason", member.node_addr);
-    Finding::new(Severity::Degraded, codes::NODE_NOT_READY, format!("{name} is not ready"), fix)
+    finding(format!("{name} is not ready"), &fix)
 }
 
 fn disk_problem(status: &StatusResponse, member: &MemberStatus) -> Option<Finding> {
+    let finding = |problem: String, fix: &str| Finding::new(Severity::Degraded, codes::DISK_PROBLEM, problem, fix);
     // A stall has its own finding.
     if member.node_id == status.node_id
         && !is_disk_stalled(member)
         && let Some(problem) = own_disk_problem(status)
     {
-        return Some(Finding::new(Severity::Degraded, codes::DISK_PROBLEM, problem, NO_FIX));
+        return Some(finding(problem, NO_FIX));
     }
     if member.voter && member.low_disk_space {
         let problem = format!("{} answers lookups, but its disk is low on space", member.name);
-        return Some(Finding::new(Severity::Degraded, codes::DISK_PROBLEM, problem, "free disk space on that node"));
+        return Some(finding(problem, "free disk space on that node"));
     }
     None
 }

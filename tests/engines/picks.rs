@@ -17,15 +17,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 const SYSTEM_MESSAGES: usize = 4;
-const SYSTEM_WORDS: usize = 100;
-/// Length of the first question. Both engines soon have all system messages, so a hit depends on the choice of an engine
-/// only for a conversation's own words.
-const FIRST_QUESTION_WORDS: usize = 340;
 const QUESTION_WORDS: usize = 40;
 const ANSWER_TOKENS: usize = 8;
 const TURNS: usize = 6;
-/// Conversations at a time.
-const CLIENTS: usize = 40;
 /// Longest time that a client takes for its next turn.
 const THINKING_TIME: Duration = Duration::from_millis(600);
 /// Speed of the mock engines: slow enough that requests wait for each other.
@@ -34,6 +28,20 @@ const MOCK_SPEEDUP: u32 = 1;
 const CACHE_TOKENS: usize = 120_000;
 /// Least share of the hits of perfect routing that the picker must reach.
 const MIN_SHARE: f64 = 0.95;
+
+/// Chats that consist mostly of system messages. Both engines soon have these, so the load decides the choice.
+const SIMILAR_CHATS: Workload = Workload { clients: 40, system_words: 400, first_question_words: QUESTION_WORDS };
+/// Chats that consist mostly of their own words, so that a hit depends on the choice. More clients would saturate a
+/// small machine, and the picker would then give up hits for shorter queues.
+const DISTINCT_CHATS: Workload = Workload { clients: 12, system_words: 100, first_question_words: 340 };
+
+#[derive(Copy, Clone)]
+struct Workload {
+    /// Conversations at a time.
+    clients: usize,
+    system_words: usize,
+    first_question_words: usize,
+}
 
 /// Three nodes that pick endpoints, two engines, and Envoy.
 struct Deployment {
@@ -118,6 +126,7 @@ impl Figures {
 /// Chats of several clients at a time.
 struct Traffic {
     url: String,
+    workload: Workload,
     block_size: usize,
     systems: Vec<Vec<u32>>,
     /// Prefixes of all prompts that were answered, in blocks.
@@ -126,11 +135,12 @@ struct Traffic {
 }
 
 impl Traffic {
-    fn new(url: String, deployment: &Deployment, rng: &mut StdRng) -> Arc<Self> {
+    fn new(url: String, workload: Workload, deployment: &Deployment, rng: &mut StdRng) -> Arc<Self> {
         Arc::new(Self {
             url,
+            workload,
             block_size: deployment.block_size,
-            systems: (0..SYSTEM_MESSAGES).map(|_| words(rng, SYSTEM_WORDS)).collect(),
+            systems: (0..SYSTEM_MESSAGES).map(|_| words(rng, workload.system_words)).collect(),
             answered: Mutex::default(),
             figures: Mutex::default(),
         })
@@ -150,7 +160,7 @@ impl Traffic {
         while goes_on() {
             let mut chat = Chat::new(self.systems[rng.random_range(..self.systems.len())].clone());
             for turn in 0..TURNS {
-                let length = if turn == 0 { FIRST_QUESTION_WORDS } else { QUESTION_WORDS };
+                let length = if turn == 0 { self.workload.first_question_words } else { QUESTION_WORDS };
                 chat = chat.with(words(&mut rng, length));
                 let prompt = chat.token_ids();
                 let cacheable = self.shared_tokens(&prompt);
@@ -183,7 +193,7 @@ impl Traffic {
     /// Runs all clients until each has had this number of conversations, and returns the figures of these.
     async fn run(self: &Arc<Self>, rng: &mut StdRng, conversations: usize) -> Figures {
         *self.figures.lock().unwrap() = Figures::default();
-        let clients = (0..CLIENTS).map(|_| {
+        let clients = (0..self.workload.clients).map(|_| {
             let left = Mutex::new(conversations);
             let goes_on = move || {
                 let mut left = left.lock().unwrap();
@@ -199,12 +209,23 @@ impl Traffic {
     }
 }
 
-/// Returns [`Figures::cached_share`] for an Envoy that doesn't consult prefixd.
-async fn cached_share_without_picker(deployment: &Deployment, rng: &mut StdRng) -> f64 {
+/// Asserts that the picker finds almost as many cached tokens as perfect routing, and that Envoy alone doesn't.
+async fn assert_hits(deployment: &Deployment, rng: &mut StdRng) {
+    let mut cached_share = async |url: String, conversations: usize| {
+        let traffic = Traffic::new(url, DISTINCT_CHATS, deployment, rng);
+        // The first conversations bring the system messages into the caches.
+        traffic.run(rng, 1).await;
+        traffic.run(rng, conversations).await.cached_share()
+    };
     let ports: Vec<u16> = deployment.engines.iter().map(Engine::port).collect();
-    let envoy = Envoy::without_picker(envoy::example(), &deployment.cluster, &ports).await;
-    let traffic = Traffic::new(envoy.url(), deployment, rng);
-    traffic.run(rng, 1).await.cached_share()
+    let envoy_alone = Envoy::without_picker(envoy::example(), &deployment.cluster, &ports).await;
+    let with_picker = cached_share(deployment.envoy.url(), 3).await;
+    let without_picker = cached_share(envoy_alone.url(), 1).await;
+    // With a single engine, routing is perfect.
+    let perfect = cached_share(deployment.engines[0].url(), 1).await;
+    println!("cached shares: {with_picker:.3} with the picker, {without_picker:.3} without, {perfect:.3} if perfect");
+    assert!(with_picker >= MIN_SHARE * perfect);
+    assert!(without_picker < MIN_SHARE * perfect, "these chats don't need the picker");
 }
 
 /// Requests that the nodes sent to each engine.
@@ -227,41 +248,25 @@ async fn envoy_sends_chats_where_their_prefix_is_cached() {
     let program = Program::installed();
     let (_, mut rng) = seeded_rng();
     let mut deployment = Deployment::start(program).await;
-    // With a single engine, routing is perfect.
-    let single = Traffic::new(deployment.engines[0].url(), &deployment, &mut rng);
-    // The first conversations bring the system messages into the caches.
-    single.run(&mut rng, 1).await;
-    let perfect = single.run(&mut rng, 1).await.cached_share();
-    let without_picker = cached_share_without_picker(&deployment, &mut rng).await / perfect;
-    println!("without the picker: {:.1}% of what perfect routing finds", without_picker * 100.0);
-    assert!(without_picker < MIN_SHARE, "these chats don't need the picker");
-    let traffic = Traffic::new(deployment.envoy.url(), &deployment, &mut rng);
-    let warm_up = traffic.run(&mut rng, 1).await;
-    let figures = traffic.run(&mut rng, 3).await;
+    let traffic = Traffic::new(deployment.envoy.url(), SIMILAR_CHATS, &deployment, &mut rng);
+    let figures = traffic.run(&mut rng, 4).await;
     let requests = picks(&deployment).await;
-    let share = figures.cached_share() / perfect;
     println!(
-        "{} chats: {:.1}% of the prompt tokens were cached, {:.1}% of what perfect routing finds; first token after {}; \
-         requests by engine: {requests:?}",
+        "{} chats: {:.1}% of the prompt tokens were cached; first token after {}; requests by engine: {requests:?}",
         figures.requests,
         figures.cached_tokens as f64 / figures.prompt_tokens as f64 * 100.0,
-        share * 100.0,
         figures.first_tokens.summary()
     );
     let total: f64 = requests.values().sum();
-    assert_eq!(
-        total as usize,
-        warm_up.requests + figures.requests,
-        "not every request was picked by a node\n{}",
-        deployment.logs()
-    );
-    assert!(share >= MIN_SHARE, "{figures:?}");
+    assert_eq!(total as usize, figures.requests, "not every request was picked by a node\n{}", deployment.logs());
     let mean = total / 2.0;
     assert!(requests.values().all(|count| (count - mean).abs() <= 0.1 * mean), "{requests:?}");
 
+    assert_hits(&deployment, &mut rng).await;
+
     // Nodes and an engine are killed under load. No chat may fail, except those whose answer had begun.
     let is_over = Arc::new(std::sync::atomic::AtomicBool::new(false));
-    let clients: Vec<_> = (0..CLIENTS)
+    let clients: Vec<_> = (0..SIMILAR_CHATS.clients)
         .map(|_| {
             let is_over = Arc::clone(&is_over);
             let goes_on = move || !is_over.load(std::sync::atomic::Ordering::Relaxed);
@@ -295,5 +300,5 @@ async fn envoy_sends_chats_where_their_prefix_is_cached() {
     }
     let interrupted = traffic.figures.lock().unwrap().interrupted;
     println!("{interrupted} answers were interrupted by the end of their engine");
-    assert!(interrupted <= CLIENTS);
+    assert!(interrupted <= SIMILAR_CHATS.clients);
 }

@@ -408,7 +408,7 @@ async fn chooses_separate_engines_for_prefill_and_decode() {
     server.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs 2,000 open files, because the node and all engines are in one process"]
 async fn a_sample_of_a_large_pool_has_the_engine_with_the_prompt() {
     let (server, [a, _]) = start(&[]).await;

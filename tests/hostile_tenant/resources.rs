@@ -30,7 +30,8 @@ async fn open_calls(node: &Node, path: &str, token: &str, body: &[u8], count: us
         let head = http::Request::post(format!("http://node{path}")).header("authorization", format!("Bearer {token}"));
         sender = sender.ready().await.unwrap();
         let (response, mut request) = sender.send_request(head.body(()).unwrap(), false).unwrap();
-        request.send_data(Bytes::copy_from_slice(body), false).unwrap();
+        // The node may have refused the call as soon as it read the headers.
+        _ = request.send_data(Bytes::copy_from_slice(body), false);
         calls.push(OpenCall { request, response });
     }
     calls

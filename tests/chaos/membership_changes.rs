@@ -162,6 +162,9 @@ async fn a_change_can_be_repeated_after_its_leader_was_killed() {
             cluster.nodes[3].delete_data();
         }
         let expected = if adds { 4 } else { 3 };
+        for i in 0..expected {
+            cluster.wait_status(i, "the changed voters", |status| voters(status) == expected).await;
+        }
         for status in cluster.wait_ready().await {
             let names: BTreeSet<&str> = status.members.iter().map(|member| member.name.as_str()).collect();
             assert_eq!((names.len(), voters(&status)), (expected, expected), "{status:?}");
@@ -284,10 +287,9 @@ async fn additional_nodes_join_without_a_change_of_any_peer_list() {
     // Started with the members, they wait until these have created the cluster.
     cluster.start_all();
     for i in 0..5 {
-        cluster.wait_voter(i).await;
+        cluster.wait_status(i, "five voters", |status| voters(status) == 5).await;
     }
-    let statuses = cluster.wait_ready().await;
-    assert!(statuses.iter().all(|status| voters(status) == 5), "{statuses:?}");
+    cluster.wait_ready().await;
     // They are members like the others after a restart.
     for i in [3, 4] {
         cluster.nodes[i].stop_cleanly().await;

@@ -37,8 +37,11 @@ async fn a_power_loss_loses_nothing_acknowledged() {
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
     let (mut until_write, mut writes, mut directory_changes) = (Durations::default(), 0, 0);
-    let total = rounds(sized(2, 3), 50);
-    for round in 0..total {
+    let planned = rounds(sized(2, 3), 50);
+    let mut round = 0;
+    // A kill may come while all writes are synced, so rounds are added until a write has been dropped.
+    while round < planned || writes == 0 {
+        assert!(round < planned + 10, "no write was dropped, since all were synced");
         traffic.wait_acknowledged(&[0, 1, 2], 30, &cluster).await;
         tokio::time::sleep(Duration::from_millis(rng.random_range(0..700))).await;
         (0..NODES).for_each(|node| traffic.node_down(node));
@@ -54,11 +57,11 @@ async fn a_power_loss_loses_nothing_acknowledged() {
         cluster.wait_ready().await;
         (0..NODES).for_each(|node| traffic.lookups_up(node));
         traffic.assert_invariants();
+        round += 1;
     }
-    assert!(writes > 0, "no write was dropped, since all were synced");
     let summary = traffic.finish(&cluster).await;
     println!(
-        "CHAOS 3 | power loss on all nodes, unsynced writes lost, all or random sectors | {total} rounds, seed {seed} \
+        "CHAOS 3 | power loss on all nodes, unsynced writes lost, all or random sectors | {round} rounds, seed {seed} \
          | nothing acknowledged lost; {writes} writes and {directory_changes} directory changes dropped; from start \
          to a write on every node {} | {summary}",
         until_write.summary()

@@ -86,7 +86,8 @@ async fn names_engines_with_the_same_replica_id() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn names_a_sidecar_that_has_stopped() {
-    let mut cluster = Cluster::new(1, &["--replica-timeout=1s"]);
+    // The timeout must be longer than the second between two heartbeats of a sidecar.
+    let mut cluster = Cluster::new(1, &["--replica-timeout=5s"]);
     cluster.start().await;
     let publisher = EventPublisher::bind("tcp://127.0.0.1:0", "tcp://127.0.0.1:0").await.unwrap();
     let [events, replay] = publisher.ports().map(|port| format!("tcp://*:{port}"));

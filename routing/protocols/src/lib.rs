@@ -11,7 +11,7 @@ use prefixd_proto::codec;
 pub use generated::envoy::service::ext_proc::v3 as ext_proc;
 /// The router's part of the live state, `prefixd.live.v1`.
 pub use generated::prefixd::live::v1 as live;
-/// Calls between nodes that subscribe to engines, `prefixd.subscribe.v1`.
+/// Calls between routers about their engines, `prefixd.subscribe.v1`.
 pub use generated::prefixd::subscribe::v1 as subscribe;
 
 #[expect(

@@ -1,16 +1,22 @@
-//! Connects the operations on engines to the Raft log and to the node port.
+//! Connects the operations on engines to the Raft log, to the other nodes and to the node port.
 
-use futures::FutureExt;
+use bytes::Bytes;
+use futures::future::join_all;
+use futures::{FutureExt, StreamExt, stream};
 use prefixd_index::command::Command;
 use prefixd_proto::admin::ManageEnginesRequest;
 use prefixd_raft::Node;
 use prefixd_routing::admin::messages::AdminError;
-use prefixd_routing::admin::{Caller, EngineAdmin};
+use prefixd_routing::admin::{Caller, EngineAdmin, PEER_TIMEOUT};
 use prefixd_routing::router::{ComparisonCommand, Router};
+use prefixd_routing_protocols::subscribe::call::Kind;
+use prefixd_routing_protocols::subscribe::{Call, CheckReplacement, Refusal};
+use prost::Message;
 use std::sync::Arc;
+use tokio::time::timeout;
 use tonic::Status;
 
-/// Creates the administration of the engines.
+/// Creates the administration of the engines, which also answers the calls of peers until it is dropped.
 pub(crate) fn new(node: &Node, router: &Arc<Router>) -> Arc<EngineAdmin> {
     let proposer = node.clone();
     let propose = move |overrides| {
@@ -18,7 +24,40 @@ pub(crate) fn new(node: &Node, router: &Arc<Router>) -> Arc<EngineAdmin> {
         let command = Command::SetEngineOverrides(overrides);
         async move { node.propose(command).await.map(drop).map_err(|error| error.to_string()) }.boxed()
     };
-    Arc::new(EngineAdmin::new(Arc::clone(router), Box::new(propose)))
+    let caller = node.clone();
+    let ask_peers = move |request| first_refusal(caller.clone(), request).boxed();
+    let admin = Arc::new(EngineAdmin::new(Arc::clone(router), Box::new(propose), Box::new(ask_peers)));
+    let weak = Arc::downgrade(&admin);
+    node.add_call_handler(move |message| {
+        let Kind::CheckReplacement(request) = Call::decode(message).ok()?.kind? else { return None };
+        let answer = answer_peer(weak.upgrade()?, request);
+        Some(answer.into_stream().flat_map(stream::iter).boxed())
+    });
+    admin
+}
+
+async fn answer_peer(admin: Arc<EngineAdmin>, request: CheckReplacement) -> Option<Bytes> {
+    let refusal = admin.refusal_for_peer(request).await?;
+    Some(refusal.encode_to_vec().into())
+}
+
+/// Asks all peers whether they need an engine. A peer that is down, or doesn't know the call, prevents no change.
+async fn first_refusal(node: Node, request: CheckReplacement) -> Option<Refusal> {
+    let peers = node.other_members()?.names;
+    let call = Bytes::from(Call { kind: Some(Kind::CheckReplacement(request)) }.encode_to_vec());
+    let answers = join_all(peers.keys().map(|peer| timeout(PEER_TIMEOUT, ask_peer(&node, *peer, call.clone())))).await;
+    for (name, answer) in peers.values().zip(answers) {
+        if let Ok(Some(refusal)) = answer {
+            let reason = format!("on {name}, whose settings list other engines, {}", refusal.reason);
+            return Some(Refusal { reason, ..refusal });
+        }
+    }
+    None
+}
+
+async fn ask_peer(node: &Node, peer: u64, call: Bytes) -> Option<Refusal> {
+    let mut frames = node.call(peer, call).await.ok()?;
+    Refusal::decode(frames.next().await?).ok()
 }
 
 /// Describes a call for the audit log, unless it only reads. Arguments other than names may have secrets.

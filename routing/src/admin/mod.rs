@@ -11,7 +11,7 @@ pub mod messages;
 mod replacement;
 
 use crate::Freshness;
-use crate::engines::addresses::Refusal;
+use crate::engines::addresses;
 use crate::engines::config::{check_pool_name, listed_url};
 use crate::engines::dns;
 use crate::engines::health::Condition;
@@ -30,6 +30,8 @@ use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_index::overrides::{EngineOverrides, MAX_OVERRIDE_BYTES};
 use prefixd_net::BaseUrl;
 use prefixd_proto::finding::{Finding, Severity};
+use prefixd_routing_protocols::subscribe::{CheckReplacement, Refusal};
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -42,6 +44,8 @@ const MAX_DRAIN_SECONDS: u64 = 24 * 3_600;
 const UNUSED_SECONDS: u64 = 10;
 /// How often a caller that waits for an engine checks it.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum wait for the refusal of a peer.
+pub const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum wait for the health check that follows an addition or a command.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of attempts to commit a change while other nodes commit theirs.
@@ -51,6 +55,9 @@ const MAX_TENANT_BYTES: usize = MAX_OVERRIDE_BYTES / 16;
 
 /// Proposes overrides to the cluster, and returns once this node has applied the log entry.
 pub type Propose = Box<dyn Fn(EngineOverrides) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+
+/// Runs [`EngineAdmin::refusal_for_peer`] on the other nodes, and returns the first refusal.
+pub type AskPeers = Box<dyn Fn(CheckReplacement) -> BoxFuture<'static, Option<Refusal>> + Send + Sync>;
 
 /// Who asks for an operation.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -65,6 +72,7 @@ pub enum Caller<'a> {
 pub struct EngineAdmin {
     router: Arc<Router>,
     propose: Propose,
+    ask_peers: AskPeers,
     /// Held during a change, so that only the changes of different nodes conflict.
     changing: Mutex<()>,
     started: Instant,
@@ -72,12 +80,11 @@ pub struct EngineAdmin {
 
 impl EngineAdmin {
     /// Creates the administration of a router's engines.
-    pub fn new(router: Arc<Router>, propose: Propose) -> Self {
-        Self { router, propose, changing: Mutex::default(), started: Instant::now() }
+    pub fn new(router: Arc<Router>, propose: Propose, ask_peers: AskPeers) -> Self {
+        Self { router, propose, ask_peers, changing: Mutex::default(), started: Instant::now() }
     }
 
-    /// Runs an operation for `tenant`, or else for the default tenant. `arguments` is empty, or
-    /// the JSON of
+    /// Runs an operation for `tenant`, or else for the default tenant. `arguments` is empty, or the JSON of
     /// [`Arguments`].
     ///
     /// # Errors
@@ -136,6 +143,39 @@ impl EngineAdmin {
         &self.router
     }
 
+    /// Returns why this node needs the engine that a peer wants to drain or remove. Nodes can have different engines,
+    /// for example while one holds back a settings file with which another has restarted.
+    pub async fn refusal_for_peer(&self, request: CheckReplacement) -> Option<Refusal> {
+        let tenant = self.router.pools().tenant(&request.tenant)?;
+        let peer_engines: HashSet<Arc<str>> = request.configured_engines.into_iter().map(Arc::from).collect();
+        if tenant.fresh_pools().configured_engines == peer_engines {
+            // The peer has already checked these engines.
+            return None;
+        }
+        // A late answer would count as consent, so a node that can't catch up checks the engines that it has.
+        let fleet = match tokio::time::timeout(PEER_TIMEOUT / 4, self.current_fleet(&tenant)).await {
+            Ok(Ok(fleet)) => fleet,
+            Ok(Err(_)) | Err(_) => self.fleet(&tenant),
+        };
+        let error = replacement::check(&fleet, &request.engine).err()?;
+        Some(Refusal { reason: error.to_string(), is_temporary: matches!(error, AdminError::NotReplaced(_)) })
+    }
+
+    /// Checks that no node needs the engine with this name.
+    async fn check_replacement(&self, fleet: &Fleet, name: &str) -> Result<(), AdminError> {
+        replacement::check(fleet, name)?;
+        let request = CheckReplacement {
+            tenant: fleet.tenant.name.to_string(),
+            engine: name.to_owned(),
+            configured_engines: fleet.pools.configured_engines.iter().map(ToString::to_string).collect(),
+        };
+        match (self.ask_peers)(request).await {
+            Some(refusal) if refusal.is_temporary => Err(AdminError::NotReplaced(refusal.reason)),
+            Some(refusal) => Err(AdminError::Invalid(refusal.reason)),
+            None => Ok(()),
+        }
+    }
+
     fn fleet(&self, tenant: &Arc<Tenant>) -> Fleet {
         Fleet::new(tenant, &self.router)
     }
@@ -174,7 +214,7 @@ impl EngineAdmin {
                 return Ok(self.describe(tenant, Some(name)));
             }
             if matches!(change, Change::Drain { is_forced: false, .. } | Change::Remove { is_forced: false }) {
-                replacement::check(&fleet, name)?;
+                self.check_replacement(&fleet, name).await?;
             }
             let mut overrides = EngineOverrides { revision: fleet.overrides.revision + 1, rows };
             let own_bytes = overrides.bytes();
@@ -242,7 +282,7 @@ impl EngineAdmin {
         for address in addresses {
             match self.router.pools().check_address(address) {
                 Ok(()) => {}
-                Err(Refusal::OutsideNetworks) if caller == Caller::Operator && url.ip().is_some() => {}
+                Err(addresses::Refusal::OutsideNetworks) if caller == Caller::Operator && url.ip().is_some() => {}
                 Err(refusal) => return Err(AdminError::Invalid(format!("{url} {refusal}"))),
             }
         }

@@ -71,6 +71,17 @@ impl Operator {
         self.files.write("config", &format!("engines = '{}'", urls.join(",")));
     }
 
+    /// Waits until a node has a healthy engine for the other model.
+    async fn wait_for_other_model(&self, node: usize) {
+        let serves_other_model = async || {
+            let list = ctl(&self.cluster, node, &["engine", "list", "--json"]).await.json();
+            let mut engines = list["engines"].as_array().unwrap().iter();
+            let is_served = engines.any(|engine| engine["model"] == "other" && engine["condition"] == "healthy");
+            if is_served { Ok(()) } else { Err(list.to_string()) }
+        };
+        self.cluster.wait("the other model", serves_other_model).await;
+    }
+
     fn write_certificate(&self, ca: &TestCa, expiry_year: i32) {
         let hosts: Vec<&str> = self.cluster.nodes.iter().map(|node| node.host.as_str()).collect();
         let certificate = ca.issue_until(&hosts, expiry_year);
@@ -262,18 +273,41 @@ async fn a_reload_waits_for_its_new_engine_and_a_refused_key_is_not_used() {
 async fn an_upgrade_waits_for_a_file_that_keeps_the_model_of_a_reload() {
     let (mut operator, clients) = Operator::start(1, seeded_rng().1).await;
     operator.list_both_models();
-    let serves_other_model = async || {
-        let list = ctl(&operator.cluster, 0, &["engine", "list", "--json"]).await.json();
-        let mut engines = list["engines"].as_array().unwrap().iter();
-        let is_served = engines.any(|engine| engine["model"] == "other" && engine["condition"] == "healthy");
-        if is_served { Ok(()) } else { Err(list.to_string()) }
-    };
-    operator.cluster.wait("the other model", serves_other_model).await;
+    operator.wait_for_other_model(0).await;
     operator.correct_files();
     operator.cluster.wait_log("no healthy engine would serve \"other\"", 1).await;
     operator.upgrade(0).await;
     operator.cluster.wait_log("the running process serves \"other\"", 1).await;
     clients.assert_served(&operator.cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_holds_back_a_reload_keeps_its_last_engine() {
+    let (mut operator, clients) = Operator::start(3, seeded_rng().1).await;
+    let [shared, second, other_model] = [0, 1, 3].map(|number| operator.engines[number].url());
+    operator.files.write("config", &format!("engines = '{shared},{other_model}'"));
+    operator.wait_for_other_model(0).await;
+    // n0 holds back this file, which lacks the other model. n1 restarts with it.
+    operator.files.write("config", &format!("engines = '{shared},{second}'"));
+    let _avoided = clients.avoid(1).await;
+    operator.cluster.nodes[1].stop_cleanly().await;
+    operator.cluster.start().await;
+    let cluster = &operator.cluster;
+    for command in ["drain", "remove"] {
+        // Until n1 has probed the second engine, it refuses the command by itself.
+        let is_refused_by_peer = async || {
+            let output = ctl(cluster, 1, &["engine", command, &shared]).await;
+            output.assert_refused(&["last healthy engine"]);
+            if output.stderr.contains("whose settings list other engines") { Ok(()) } else { Err(output.text()) }
+        };
+        cluster.wait("the refusal of a peer", is_refused_by_peer).await;
+    }
+    // No engine is starting, so there is nothing to wait for.
+    ctl(cluster, 1, &["engine", "drain", "--wait", &shared]).await.assert_refused(&["last healthy engine"]);
+    assert!(ctl(cluster, 1, &["engine", "drain", &second]).await.succeeded);
+    clients.assert_served(cluster).await;
+    drop(clients);
+    assert!(ctl(cluster, 1, &["engine", "remove", "--force", &shared]).await.succeeded);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -17,7 +17,7 @@ use links::{Connections, Member};
 use parking_lot::Mutex;
 use prefixd_net::keys::{ClientId, Key, Right};
 use prefixd_routing::MemoryLimits;
-use prefixd_routing::admin::EngineAdmin;
+use prefixd_routing::admin::{AskPeers, EngineAdmin};
 use prefixd_routing::api::proxy::{InferencePaths, Proxy, ProxyConfig};
 use prefixd_routing::engines::config::{DefinedPools, EngineConfig};
 use prefixd_routing::engines::networks::Networks;
@@ -153,7 +153,9 @@ impl Cluster {
         let tokenizers = Arc::new(Tokenizers::new(LocalModels::default(), TOKEN_LIMITS));
         let router = Router::new(self.index.reader(), tokenizers, config, Handle::current());
         router.pools().watch_default_tenant();
-        let admin = Arc::new(EngineAdmin::new(Arc::clone(&router), Arc::clone(&self.index).proposer()));
+        // All simulated nodes have the same engines, so no peer refuses a change.
+        let ask_peers: AskPeers = Box::new(|_| Box::pin(std::future::ready(None)));
+        let admin = Arc::new(EngineAdmin::new(Arc::clone(&router), Arc::clone(&self.index).proposer(), ask_peers));
         let config = ProxyConfig {
             tenant: index::TENANT.into(),
             find_key: Some(Arc::new(|token| Some(Arc::new(key(token))))),

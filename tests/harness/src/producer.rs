@@ -11,6 +11,7 @@ use prefixd_proto::{ACK_AFTER_COMMIT, ACK_HEADER};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -101,6 +102,20 @@ pub struct Producer {
 
 fn is_broken_connection(status: &Status) -> bool {
     matches!(CallFailure::from_status(status), CallFailure::Broken(_))
+}
+
+/// True if a call was never sent, or was sent after the node's graceful GOAWAY. The stubs of the gRPC project repeat
+/// such a call by themselves, and docs/index/contract.md tells the users of tonic to do so.
+fn is_unprocessed(status: &Status) -> bool {
+    for source in std::iter::successors(status.source(), |&error| error.source()) {
+        if source.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_canceled) {
+            return true;
+        }
+        if let Some(error) = source.downcast_ref::<h2::Error>() {
+            return error.is_go_away() && error.reason() == Some(h2::Reason::NO_ERROR);
+        }
+    }
+    false
 }
 
 /// Hash of a block of a chain that a producer reports.
@@ -472,10 +487,17 @@ impl Gateway {
                 tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
                 continue;
             };
-            let mut request = tonic::Request::new(producer.lookup(chain));
-            request.set_timeout(Duration::from_secs(20));
+            let request = || {
+                let mut request = Request::new(producer.lookup(chain));
+                request.set_timeout(Duration::from_secs(20));
+                request
+            };
             let began = Instant::now();
-            match client.lookup_route(request).await {
+            let mut result = client.lookup_route(request()).await;
+            if result.as_ref().is_err_and(is_unprocessed) {
+                result = client.lookup_route(request()).await;
+            }
+            match result {
                 Ok(_) => {
                     let mut answers = self.answers.lock().unwrap();
                     answers.push((Instant::now(), began.elapsed()));

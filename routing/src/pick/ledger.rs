@@ -286,6 +286,9 @@ impl Ledger {
         let computing = self.requests.get(&id).map(|entry| &*entry.replica);
         let typical_token_time = self.typical_token_time(now_us, self.pool_of(computing));
         let Some(entry) = self.requests.get_mut(&id) else { return };
+        // The origin may have used another replica, so the proposed one must not be assumed to cache the prompt.
+        let ends_unconfirmed = entry.state == State::Proposed && matches!(progress, Progress::Ended);
+        let progress = if ends_unconfirmed { &Progress::Rejected } else { progress };
         let Some(next) = entry.state.after(progress) else { return };
 
         if let Some(computing) = self.replicas.get_mut(&entry.replica) {

@@ -504,6 +504,22 @@ fn a_choice_counts_only_if_its_origin_confirms_it() {
 }
 
 #[test]
+fn an_ended_request_counts_as_cached_only_if_its_origin_has_confirmed_the_choice() {
+    let chat = blocks(0, 1, 10);
+    for (is_confirmed, expected_uncached) in [(true, 5), (false, 165)] {
+        let mut pool = Pool::new(1);
+        let first_turn = request(&chat);
+        let candidates = pool.fleet.candidates(&chat);
+        let choice = pool.ledger.choose(pool.now_us, &first_turn, &candidates, pool.fleet.is_cached()).unwrap();
+        if is_confirmed {
+            pool.ledger.assign(pool.now_us, choice.assignment(&first_turn, &candidates).unwrap());
+        }
+        pool.ledger.update(pool.now_us, first_turn.id, &Progress::Ended);
+        assert_eq!(pool.pick(&chat).uncached, expected_uncached);
+    }
+}
+
+#[test]
 fn a_replica_that_fails_at_once_gets_no_more_than_its_share() {
     let mut pool = Pool::new(4);
     let mut failed = 0;

@@ -105,7 +105,10 @@ pub fn compare(plan: &Plan, with: &Outcome, without: &Outcome) -> Vec<String> {
     // Retries hide from the clients that a failing engine attracts requests.
     compare_total("refusals by engines", |engine| engine.refused);
     if !plan.has_leaving_clients() {
-        compare_total("cancelled requests", |engine| engine.cancelled);
+        // The proxy also retries the requests that are queued behind a hung transfer. They must lose no work.
+        if !plan.has_fault(Fault::SilentSideChannel) {
+            compare_total("cancelled requests", |engine| engine.cancelled);
+        }
         compare_total("tokens of cancelled work", |engine| engine.cancelled_tokens);
     }
 
@@ -139,7 +142,9 @@ pub fn check_transfers(plan: &Plan, outcome: &Outcome, abandoned_prefills: usize
     let has_faulty_source = plan.changes.iter().any(|change| change.engine == SOURCE);
     let begun = outcome.total(|engine| engine.transfers_begun);
     if begun == 0 {
-        return Some("no transfer was tried".to_owned());
+        // The proxy doesn't pull from an engine whose long prefill blocks its health checks.
+        let may_lack_source = plan.setup == Setup::HostTiers && plan.engines[SOURCE].behavior.has_blocking_prefill;
+        return (!may_lack_source).then(|| "no transfer was tried".to_owned());
     }
     // Every engine with a host tier can be the source of a pull, also one that has just stopped.
     let were_all_sources_stopped = outcome.total(|engine| engine.pulls_while_stopped) == begun;

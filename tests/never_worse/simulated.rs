@@ -205,7 +205,8 @@ fn check_records(nodes: &[Node], trace: &[SentRequest]) -> Option<String> {
 fn abandoned_prefills(node: &Node, fleet: &[Engine], trace: &[SentRequest]) -> usize {
     let mut count = 0;
     for record in node.router.journal().latest(usize::MAX) {
-        let steps = trace.iter().filter(|request| client_id(request) == Some(&record.id));
+        // The exact id omits the release of an earlier attempt, which may follow the last step.
+        let steps = trace.iter().filter(|request| request.id.as_ref().is_some_and(|id| *id == record.id));
         let last_engine = steps.rev().find_map(|step| fleet.iter().position(|engine| engine.addr == step.server));
         if record.status.is_none() && last_engine.is_some_and(|engine| engine >= ENGINES) {
             count += 1;

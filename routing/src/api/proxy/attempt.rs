@@ -233,13 +233,23 @@ fn failure_of_status(status: u16, route: &Route, is_first_delivery: bool) -> Opt
         404 if summary.model.is_empty() => is_guess(route).then_some(Failure::WrongModel),
         _ if !summary.is_inference => None,
         401 | 403 | 408 | 429 => Some(Failure::Refused),
-        404 if route.replica.has_served(&summary.model) != Some(false) => Some(Failure::ModelGone),
+        404 if may_model_exist(route) => Some(Failure::ModelGone),
         400 if route.replica.engine.has_unconfirmed_rank_numbers() => Some(Failure::MayHaveWrongRank),
         400 | 413 if has_longer_context_elsewhere(route) => Some(Failure::MayBeTooLong),
         404 => None,
         300.. if is_first_delivery && route.replica.engine.keeps_rejecting() => Some(Failure::Refused),
         _ => None,
     }
+}
+
+/// True if the chosen replica may have the request's model, or another replica has it. The node may have learned only
+/// after its choice that the replica lacks the model.
+fn may_model_exist(route: &Route) -> bool {
+    let model = &route.summary.model;
+    if route.replica.has_served(model) != Some(false) {
+        return true;
+    }
+    route.tenant().pools().all().any(|replica| replica.has_served(model) == Some(true))
 }
 
 fn has_longer_context_elsewhere(route: &Route) -> bool {

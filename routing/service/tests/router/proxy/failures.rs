@@ -203,3 +203,13 @@ async fn an_abort_is_retried_unless_it_has_output() {
         assert_eq!(site.answer_all(call, StatusCode::OK).await.headers()["x-prefixd-attempts"], attempts);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_missing_model_is_retried_even_if_the_node_has_learned_of_it_meanwhile() {
+    let mut site = Site::start(&["m", "m"], &[]).await;
+    let call = site.chat("m", &[]);
+    let first = site.arrival().await;
+    site.replace_model(first.engine, "other").await;
+    first.answer(StatusCode::NOT_FOUND).await;
+    assert_eq!(site.answer_all(call, StatusCode::OK).await.status(), StatusCode::OK);
+}

@@ -107,6 +107,17 @@ impl Site {
         wait_until("the readings", async || stub.request_count("/metrics") >= expected).await;
     }
 
+    /// Lets an engine list another model, and waits until the node has read the list.
+    pub async fn replace_model(&self, engine: SocketAddr, model: &'static str) {
+        let (stub, _) = &self.stubs[&engine];
+        stub.route("/v1/models", get(move |headers| list_models(model, headers)));
+        // A probe reads the list again only after it has stored the previous result.
+        for _ in 0..2 {
+            let before = stub.request_count("/v1/models");
+            wait_until("a reading of the models", async || stub.request_count("/v1/models") > before).await;
+        }
+    }
+
     /// Lets the `/health` of an engine fail, as after the end of vLLM's core.
     pub fn crash(&self, engine: SocketAddr) {
         self.stubs[&engine].0.set_status("/health", StatusCode::SERVICE_UNAVAILABLE);

@@ -14,12 +14,17 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 /// Maximum wait for the next frame of an answer.
 const TIMEOUT: Duration = Duration::from_secs(2);
 const CHUNK_BYTES: usize = 1 << 20;
+const MAX_CONCURRENT_READS: usize = 16;
+
+/// Limits the reads for peers. On a stalled disk, a read keeps its thread after the peer has timed out and called again.
+static READS: Semaphore = Semaphore::const_new(MAX_CONCURRENT_READS);
 
 /// Makes and answers the calls.
 pub(super) struct PeerCalls {
@@ -95,9 +100,19 @@ impl PeerCalls {
 
     fn answer(&self, request: FetchBlocks) -> Frames {
         let dir = self.dir_of(&request.engine);
-        let chunks = spawn_blocking(move || newer_files(&dir, &request.saved_us)).map(Result::unwrap_or_default);
+        let chunks = read_for_peer(move || newer_files(&dir, &request.saved_us));
         chunks.into_stream().flat_map(stream::iter).map(|chunk| chunk.encode_to_vec().into()).boxed()
     }
+}
+
+/// Runs a blocking read within the limit of [`READS`]. A read that panics yields no chunks.
+async fn read_for_peer(read: impl FnOnce() -> Vec<FileChunk> + Send + 'static) -> Vec<FileChunk> {
+    let permit = READS.acquire().await;
+    let task = spawn_blocking(move || {
+        let _permit = permit;
+        read()
+    });
+    task.await.unwrap_or_default()
 }
 
 /// The files of a folder that were saved later than those of the caller. It blocks.
@@ -111,4 +126,28 @@ fn newer_files(dir: &Path, known: &HashMap<String, u64>) -> Vec<FileChunk> {
         }
     }
     chunks
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::mpsc;
+
+    #[tokio::test]
+    async fn abandoned_reads_of_a_stalled_disk_keep_a_limited_number_of_threads() {
+        let mut stalled_reads = Vec::new();
+        for _ in 0..2 * MAX_CONCURRENT_READS {
+            let (disk, chunks) = mpsc::channel();
+            let call = read_for_peer(move || chunks.recv().unwrap_or_default());
+            assert!(call.now_or_never().is_none());
+            stalled_reads.push(disk);
+        }
+
+        // A read that never started has dropped its receiver.
+        let started = stalled_reads.iter().filter(|disk| disk.send(Vec::new()).is_ok()).count();
+        assert_eq!(started, MAX_CONCURRENT_READS);
+
+        let chunks = read_for_peer(|| vec![FileChunk::default()]).await;
+        assert_eq!(chunks.len(), 1);
+    }
 }

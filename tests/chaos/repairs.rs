@@ -2,6 +2,7 @@
 
 use prefixd_harness::cluster::{Cluster, copy_dir};
 use prefixd_harness::command_line::{ctl, ctl_ok};
+use prefixd_harness::http::metric;
 use prefixd_harness::producer::Producer;
 use prefixd_proto::admin::{RecoverRequest, StatusResponse};
 use prefixd_proto::inferencecache::{CacheStateUpdate, PrefixEntry};
@@ -95,6 +96,22 @@ async fn a_restore_outlives_its_command_and_is_repeated_after_the_leader_dies() 
     cluster.wait_status(follower, "the end", |status| !is_unfinished(status)).await;
     saved.assert_all_found(&cluster).await;
     cluster.assert_no_panic();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_peer_does_not_limit_the_memory_of_the_index() {
+    let mut cluster = Cluster::new(4, &[]);
+    cluster.nodes[3].flags.push("--max-index-bytes=1MiB".into());
+    cluster.start().await;
+    fill(&cluster).await;
+    cluster.wait_status(0, "evictions", |status| status.entries < FILLER_ENTRIES).await;
+    ctl_ok(&cluster, 0, &["member", "remove", "n3"]).await;
+    cluster.nodes[3].kill();
+    let has_room = async || {
+        let max_entries = metric(&cluster.nodes[0], "prefixd_index_max_entries").await;
+        if max_entries > 2.0 * FILLER_ENTRIES as f64 { Ok(()) } else { Err(max_entries) }
+    };
+    cluster.wait("a higher cap", has_room).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

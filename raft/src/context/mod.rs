@@ -24,6 +24,7 @@ use crate::types::{TypeConfig, current_members};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use parking_lot::Mutex;
+use prefixd_proto::node::PeerStatusResponse;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -279,7 +280,23 @@ impl Context {
         Some(others.map(|id| (id, self.addr_of(&metrics, id).unwrap_or_default())).collect())
     }
 
-    /// Addresses of all other members and configured peers, by name. A configured address takes precedence.
+    /// The recent status of each other member, by name. It is `None` if the member doesn't answer, or if another disk
+    /// answers at its address.
+    pub(crate) fn member_statuses(&self) -> BTreeMap<String, Option<Arc<PeerStatusResponse>>> {
+        let mut statuses = BTreeMap::new();
+        let (Some(me), Some(metrics)) = (self.identity.get(), self.metrics()) else { return statuses };
+        for member in current_members(&metrics).into_iter().filter(|member| member.node_id != me.node_id) {
+            let addr = self.dialer.addr(&member.name, &member.addr);
+            let status = self.peer_statuses.recent(&addr).map(|sample| sample.status);
+            let status =
+                status.filter(|status| status.node_id == member.node_id && me.is_in_cluster(&status.cluster_id));
+            statuses.insert(member.name, status);
+        }
+        statuses
+    }
+
+    /// Addresses of all other members and configured peers, by name. A configured address takes precedence. `--peers`
+    /// may name nodes that were removed, so use [`Context::member_statuses`] to count or compare nodes.
     pub(crate) fn peer_addrs(&self) -> BTreeMap<String, String> {
         let members = self.metrics().map(|metrics| current_members(&metrics)).unwrap_or_default();
         let members = members.into_iter().map(|member| {

@@ -66,6 +66,14 @@ impl Context {
         addrs.into_keys().collect()
     }
 
+    /// Names of the members that are running, but don't answer this node.
+    pub(crate) fn uncallable_members(&self) -> Vec<String> {
+        let members = self.member_statuses();
+        let mut names = self.running_peers.not_answering(Instant::now());
+        names.retain(|name| members.contains_key(name));
+        names
+    }
+
     /// Records which peers have recently answered another peer. They are running even if they don't answer this node.
     pub(crate) fn record_running_peers(&self) {
         let addrs = self.peer_addrs();

@@ -86,12 +86,12 @@ impl Outcomes {
         for outcomes in &self.calls {
             calls.push(NodeCalls { node: own_name.clone(), outcomes: outcomes.clone() });
         }
-        for (name, addr) in context.peer_addrs() {
-            let Some(peer) = context.peer_statuses.recent(&addr) else { continue };
-            if leader == Some(peer.status.node_id) {
-                findings.extend(uncommitted_finding(&name, Duration::from_millis(peer.status.uncommitted_ms)));
+        for (name, status) in context.member_statuses() {
+            let Some(status) = status else { continue };
+            if leader == Some(status.node_id) {
+                findings.extend(uncommitted_finding(&name, Duration::from_millis(status.uncommitted_ms)));
             }
-            for outcomes in &peer.status.calls {
+            for outcomes in &status.calls {
                 calls.push(NodeCalls { node: name.clone(), outcomes: outcomes.clone() });
             }
         }

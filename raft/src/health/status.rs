@@ -18,7 +18,6 @@ use prefixd_proto::node as wire;
 use prefixd_storage::Vote;
 use std::num::NonZeroU64;
 use std::sync::atomic::Ordering;
-use tokio::time::Instant;
 
 impl Health {
     /// Answers the status request of a peer, and checks that the peer's disk isn't an outdated copy.
@@ -67,7 +66,7 @@ impl Health {
             resident_bytes: resident_bytes().unwrap_or(0),
             max_index_bytes: context.config.meta.max_bytes,
             progress: Some(context.progress()),
-            cannot_call: context.running_peers.not_answering(Instant::now()),
+            cannot_call: context.uncallable_members(),
             answering_peers: context.answering_peers(),
             uncommitted_ms: u64::try_from(uncommitted_for.as_millis()).unwrap_or(u64::MAX),
             calls: outcomes.calls,

@@ -8,7 +8,6 @@ use crate::runtime::resident_bytes;
 use crate::types::current_members;
 use prefixd_proto::admin as wire;
 use prefixd_proto::node::{PeerStatusResponse, Progress};
-use tokio::time::Instant;
 
 /// Time for the leader to ask all members and to respond, in multiples of `election_max`.
 const LEADER_WAIT_TIMEOUTS: u32 = 2;
@@ -56,14 +55,12 @@ impl MembershipState {
     /// The members with their answers to this node's periodic polls.
     pub(crate) fn polled_members(&self) -> wire::ListMembersResponse {
         let context = &self.context;
-        let addrs = context.peer_addrs();
+        let statuses = context.member_statuses();
         let members = context.metrics().map(|metrics| current_members(&metrics)).unwrap_or_default();
         let mut answers = Vec::new();
         for member in members {
-            let Some(addr) = addrs.get(&member.name) else { continue };
-            let sample = context.peer_statuses.recent(addr).filter(|sample| sample.status.node_id == member.node_id);
-            let status = sample.map(|sample| PeerStatusResponse::clone(&sample.status));
-            answers.push(MemberAnswer { member, status });
+            let Some(status) = statuses.get(&member.name) else { continue };
+            answers.push(MemberAnswer { member, status: status.as_deref().cloned() });
         }
         self.describe_members(&answers)
     }
@@ -104,7 +101,7 @@ fn add_own_status(row: &mut wire::MemberStatus, context: &Context) {
     row.ready = Some(context.is_ready());
     row.resident_bytes = resident_bytes();
     row.low_disk_space = context.disk_space.problem().is_some();
-    row.cannot_call = context.running_peers.not_answering(Instant::now());
+    row.cannot_call = context.uncallable_members();
     add_progress(row, &context.progress());
 }
 

@@ -70,12 +70,13 @@ async fn measure_tenants(context: &Context) -> Option<Measurement> {
 
 /// The lowest memory limit of the index among all members.
 fn lowest_max_bytes(context: &Context, current: &ClusterMeta) -> Limit {
-    // A member that doesn't answer may be the smallest, so it keeps the current limit in force.
-    let of_peer = |addr: String| {
-        context.peer_statuses.recent(&addr).map_or(current.max_bytes, |peer| peer.status.max_index_bytes)
-    };
-    let own = NonZeroU64::new(context.config.meta.max_bytes);
-    context.peer_addrs().into_values().map(of_peer).map(NonZeroU64::new).fold(own, lower_limit)
+    let mut lowest = NonZeroU64::new(context.config.meta.max_bytes);
+    for status in context.member_statuses().into_values() {
+        // A member that doesn't answer may be the smallest, so it keeps the current limit in force.
+        let max_bytes = status.map_or(current.max_bytes, |status| status.max_index_bytes);
+        lowest = lower_limit(lowest, NonZeroU64::new(max_bytes));
+    }
+    lowest
 }
 
 /// Reports a full index and the setting that limits it, if the cap has recently evicted entries.

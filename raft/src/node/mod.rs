@@ -123,11 +123,10 @@ impl Node {
         *self.inner.context.wanted_members.lock() = members.to_vec();
     }
 
-    /// Returns the [start ids](NodeStatus::start_id) of the peers that are ready.
+    /// Returns the [start ids](NodeStatus::start_id) of the other members that are ready.
     pub fn ready_peer_start_ids(&self) -> BTreeSet<u64> {
-        let context = &self.inner.context;
-        let peers = context.peer_addrs().into_values().filter_map(|addr| context.peer_statuses.recent(&addr));
-        peers.filter(|peer| peer.status.ready).map(|peer| peer.status.start_id).collect()
+        let statuses = self.inner.context.member_statuses().into_values().flatten();
+        statuses.filter(|status| status.ready).map(|status| status.start_id).collect()
     }
 
     /// Sets the results of the clients' recent calls, from which this node and its peers make findings.

@@ -5,7 +5,7 @@
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
 
 use bytes::Bytes;
-use prefixd_index::command::{Audit, Batch, ClusterMeta, Command, EntryAccesses, Probe, StampedCommand};
+use prefixd_index::command::{Batch, ClusterMeta, Command, EntryAccesses, Probe, StampedCommand};
 use prefixd_index::delta::{Chain, Delta, EntryGroup, Event, EventKind, PackedHashes, Stats, Update};
 use prefixd_index::engine::{EngineInfo, Registration, ReplicaId};
 use prefixd_index::overrides::{Action, EngineOverride, EngineOverrides};
@@ -315,7 +315,7 @@ fn commands() -> Vec<Command> {
         Command::SetPolicy(policies),
         Command::ClusterMeta(ClusterMeta { max_entries: 2, slice_entries: 1, ..ClusterMeta::default() }),
         Command::Deltas(vec![batch(2, vec![event(evicted), event(EventKind::ReplicaUpdated { timestamp_us: 1 })])]),
-        Command::Audit(Audit { index: 1, digest: 1 }),
+        Command::Audit,
         Command::Probe(Probe {
             replica: "p".into(),
             model: "m".into(),

@@ -73,8 +73,8 @@ tests:
       - { series: 'prefixd_clock_skew_seconds{namespace="p",pod="a"}', values: "-3600x60" }
       - { series: 'prefixd_clock_skew_seconds{namespace="p",pod="b"}', values: "0.2x60" }
       - { series: 'prefixd_tls_certificate_expiry_timestamp_seconds{namespace="p",pod="a",port="node"}', values: "864000x150" }
-      - { series: 'prefixd_audit_mismatches_total{namespace="p",pod="a"}', values: "0x30 1x30" }
-      - { series: 'prefixd_audit_mismatches_total{namespace="p",pod="b"}', values: "0x60" }
+      - { series: 'prefixd_diverged{namespace="p",pod="a"}', values: "0x30 1x30" }
+      - { series: 'prefixd_diverged{namespace="p",pod="b"}', values: "0x60" }
     promql_expr_test:
       - expr: count by (alertname, pod) (ALERTS{alertstate="firing",severity="critical",alertname!="PrefixdNoReadyNode"})
         eval_time: 45m

@@ -83,11 +83,11 @@ groups:
           description: A node is down, unreachable or still catching up. Writes stop if another one fails.
           runbook: deploy/statefulset/README.md#node-down-or-not-ready
       - alert: PrefixdDigestMismatch
-        expr: prefixd_audit_mismatches_total > 0
+        expr: prefixd_diverged > 0
         labels: { severity: critical }
         annotations:
-          summary: The state of prefixd node {{ $labels.pod }} differs from its leader
-          description: Their digests at the same log index differ. This is a bug or corrupted memory. The node is unready and gets no requests; the others continue.
+          summary: The state of prefixd node {{ $labels.pod }} differs from the majority
+          description: Their digests at the same log index differ. This is a bug or corrupted memory. The node keeps serving, and may give wrong hints.
           runbook: deploy/statefulset/README.md#digest-mismatch
       - alert: PrefixdMemberLags
         expr: max by (namespace, job, member) (prefixd_raft_member_lag_entries) > 5000
@@ -119,7 +119,7 @@ groups:
           max by (namespace, job, code) (prefixd_findings{
           severity=~"degraded|no_hints",
           code!~"voter_missing|node_not_ready|disk_problem|data_moved_aside|index_full",
-          code!~"slow_disk|node_behind|blocks_unplaced|blocks_missing",
+          code!~"digest_mismatch|slow_disk|node_behind|blocks_unplaced|blocks_missing",
           code!~"certificate_expiring|certificate_expired|file_rejected|settings_rejected",
           code!~"blind_routing|pool_saturated",
           code!~"no_engines|no_ready_pods|all_engines_stopped"

@@ -37,8 +37,8 @@ pub enum Command {
     AccessCounts(Vec<EntryAccesses>),
     /// Cluster-wide parameters and the feature level.
     ClusterMeta(ClusterMeta),
-    /// Digest of the leader at an earlier log index. Every node compares it with its own; the index ignores it.
-    Audit(Audit),
+    /// Marks a log index at which the nodes compare their digests. The index ignores it.
+    Audit,
     /// Writes or removes the block that the self-test of POST /probe looks up.
     Probe(Probe),
     /// Registers an engine.
@@ -156,15 +156,6 @@ impl Default for ClusterMeta {
             tenant_limits: TenantLimits::default(),
         }
     }
-}
-
-/// Digest of the leader's state at a log index.
-#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Audit {
-    /// Index of the log entry after which the digest was taken.
-    pub index: u64,
-    /// The leader's digest after that log entry.
-    pub digest: u128,
 }
 
 /// Change of the self-test's block, which belongs to the reserved tenant.

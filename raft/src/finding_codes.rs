@@ -5,6 +5,9 @@ use prefixd_proto::finding::Code;
 /// The cap on entries has recently evicted entries.
 pub const INDEX_FULL: Code = Code::new("index_full", "The index is full");
 
+/// The members had different digests at their last audit.
+pub const DIGEST_MISMATCH: Code = Code::new("digest_mismatch", "The indexes of the nodes differ");
+
 /// Reports were recently dropped, because they were invalid or their tenant has too many replicas.
 pub const REPORTS_DROPPED: Code = Code::new("reports_dropped", "Reports are dropped");
 

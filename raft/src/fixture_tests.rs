@@ -10,7 +10,7 @@ use crate::state::snapshot_codec::{decode_record, encode_record};
 use crate::types::{MemberNode, Membership, Payload};
 use prefixd_index::SnapshotRecord;
 use prefixd_index::Totals;
-use prefixd_index::command::{Audit, Batch, ClusterMeta, Command, EntryAccesses, Probe, StampedCommand, TenantLimits};
+use prefixd_index::command::{Batch, ClusterMeta, Command, EntryAccesses, Probe, StampedCommand, TenantLimits};
 use prefixd_index::delta::{
     Chain, Delta, EngineDelta, EngineLoad, EntryGroup, Event, EventKind, PackedHashes, RemovedHashes, Stats, Update,
 };
@@ -176,7 +176,7 @@ fn commands() -> [(&'static str, Command); 14] {
         ("set-policy", Command::SetPolicy(policies())),
         ("access-credits", Command::AccessCounts(vec![entry_accesses])),
         ("cluster-meta", Command::ClusterMeta(meta())),
-        ("audit", Command::Audit(Audit { index: 77, digest: 0xd1 << 120 })),
+        ("audit", Command::Audit),
         ("probe", Command::Probe(probe)),
         ("register-engine", Command::RegisterEngine(Box::new(registration()))),
         (

@@ -141,8 +141,8 @@ pub struct NodeStatus {
     pub snapshots_fetched: u64,
     /// Sweeps applied since the start.
     pub sweeps: u64,
-    /// Audits with a different digest since the start.
-    pub audit_mismatches: u64,
+    /// True if this node's digest at the last audit is not that of a majority of the members.
+    pub has_diverged: bool,
     /// Batches skipped as duplicates since the start.
     pub duplicate_batches: u64,
     /// Updates that were ignored because their tenant has too many replicas.

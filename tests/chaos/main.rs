@@ -12,6 +12,7 @@ mod clock_skew;
 mod comparison;
 mod corrupt_files;
 mod disk_full;
+mod divergence;
 mod dns_names;
 mod early_acks;
 mod engine_changes;

@@ -201,7 +201,7 @@ impl Index {
             }
             Command::ClusterMeta(meta) => self.set_meta(meta),
             // The caller compares the digests.
-            Command::Audit(_) => {}
+            Command::Audit => {}
             Command::Probe(probe) => self.apply_probe(probe, &mut applied),
             Command::RegisterEngine(registration) => self.register_engine(log_index, registration, &mut applied),
             Command::SilenceEngine(silent) => self.silence_engine(silent),

@@ -1,6 +1,6 @@
 //! Random commands and requests. They use few names and hashes, so that they often affect the same entries.
 
-use crate::command::{Audit, Batch, ClusterMeta, Command, EntryAccesses, Probe, TenantLimits};
+use crate::command::{Batch, ClusterMeta, Command, EntryAccesses, Probe, TenantLimits};
 use crate::delta::{
     Chain, Delta, EngineDelta, EngineLoad, EntryGroup, Event, EventKind, PackedHashes, RemovedHashes, SingleHashes,
     Stats, Update,
@@ -337,7 +337,7 @@ impl CommandGenerator {
             88 => Command::SetEntryWeights(self.weights()),
             89..94 => Command::AccessCounts((0..1 + self.rng.below(3)).map(|_| self.entry_accesses()).collect()),
             94..96 => Command::ChangeTemplate(self.template_change()),
-            96 => Command::Audit(Audit { index: self.rng.below(1_000), digest: u128::from(self.rng.next()) }),
+            96 => Command::Audit,
             97 => Command::SetPolicy(self.policies()),
             _ => Command::Probe(Probe {
                 replica: self.name(&["__probe-a", "__probe-b", ""]).to_owned(),

@@ -89,7 +89,7 @@ impl Model {
             }
             Command::ClusterMeta(meta) => self.meta = meta.clone(),
             Command::SetEntryWeights(weights) => self.weights = weights.clone(),
-            Command::Audit(_) => {}
+            Command::Audit => {}
             Command::Probe(probe) => self.probe(probe, &mut out),
             Command::RegisterEngine(registration) => self.register(index, registration, &mut out),
             Command::SilenceEngine(SilentEngine { id, epoch, sequence, since_us }) => {

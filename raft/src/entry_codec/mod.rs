@@ -173,7 +173,7 @@ pub(crate) fn decode_record(record: LogRecord) -> io::Result<Entry> {
 #[expect(clippy::unwrap_used, reason = "a test that cannot go on says so by panicking")]
 mod tests {
     use super::*;
-    use prefixd_index::command::{Audit, Batch};
+    use prefixd_index::command::Batch;
 
     fn stamped() -> StampedCommand {
         let batch = Batch { session: 7, sequence: 3, deltas: Vec::new() };
@@ -218,8 +218,7 @@ mod tests {
 
     #[test]
     fn rejects_flipped_bits_and_truncation() {
-        let audit = Command::Audit(Audit { index: 9, digest: 0x1234 });
-        let whole = encode_command(&StampedCommand { stamp_us: 5, command: audit }).unwrap().to_vec();
+        let whole = encode_command(&StampedCommand { stamp_us: 5, command: Command::Audit }).unwrap().to_vec();
         for at in 0..whole.len() {
             for bit in 0..8 {
                 let mut bad = whole.clone();

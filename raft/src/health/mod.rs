@@ -1,5 +1,6 @@
 //! Readiness and status of a node, and stalls of its disk and process.
 
+pub(crate) mod audit;
 pub(crate) mod capacity;
 pub(crate) mod outcomes;
 pub(crate) mod quorum_margin;

@@ -66,11 +66,6 @@ impl Health {
 
     /// Describes why the index of this node differs from that of the cluster, if it does.
     fn describe_divergence(&self) -> Option<String> {
-        if let Some(index) = self.context.state.published.summary().last_mismatch {
-            return Some(format!(
-                "the digest at log index {index} differs from the leader's: the state of this node has diverged"
-            ));
-        }
         let index = self.storage.log.current().first_lost_commit_index()?;
         let help = RejoinHelp(&self.context.config.data_dir);
         Some(format!(

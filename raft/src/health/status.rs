@@ -1,6 +1,7 @@
 //! Status of this node, for operators and metrics and for its peers.
 
 use crate::context::staleness::UNKNOWN_STALE_MS;
+use crate::health::audit;
 use crate::health::capacity::capacity;
 use crate::health::quorum_margin::quorum_margin;
 use crate::health::stall_detector;
@@ -70,6 +71,7 @@ impl Health {
             answering_peers: context.answering_peers(),
             uncommitted_ms: u64::try_from(uncommitted_for.as_millis()).unwrap_or(u64::MAX),
             calls: outcomes.calls,
+            audits: context.state.published.audits.lock().clone(),
             // Unlike `last_log_index`, this includes entries that are only in a snapshot.
             last: pos_to_wire(log.last.max(summary.applied)),
         }
@@ -132,7 +134,7 @@ impl Health {
             feature_level: summary.meta.feature_level,
             queue_bytes: self.write.pending_bytes() as u64,
             sweeps: summary.sweeps,
-            audit_mismatches: summary.audit_mismatches,
+            has_diverged: audit::has_diverged(context),
             duplicate_batches: summary.duplicate_batches,
             refused_updates: summary.refused_updates,
             stale_reports: summary.stale_reports,

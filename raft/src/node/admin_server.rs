@@ -6,9 +6,10 @@
 use crate::membership::admin_changes::ChangeRequest;
 use crate::membership::admin_forwarding::{Origin, response_time_limit};
 use crate::node::{Inner, Node};
+use crate::state::published::StateDigest;
 use crate::write::error::{CommittedCommand, SubmitError};
 use futures::stream::BoxStream;
-use prefixd_index::command::{Audit, Command};
+use prefixd_index::command::Command;
 use prefixd_index::limits::MAX_TEMPLATES;
 use prefixd_index::template::{Template, TemplateChange, TemplateId};
 use prefixd_index::{EntryFilter, View};
@@ -142,10 +143,10 @@ impl Admin for AdminService {
     async fn digest(&self, request: Request<wire::DigestRequest>) -> Result<Response<wire::DigestResponse>, Status> {
         let requested = request.into_inner().index.filter(|index| *index != 0);
         let known = match requested {
-            Some(index) => self.node.digest_at(index).map(|digest| Audit { index, digest }),
+            Some(index) => self.node.digest_at(index).map(|digest| StateDigest { index, digest }),
             None => self.node.latest_digest(),
         };
-        let Some(Audit { index, digest }) = known else {
+        let Some(StateDigest { index, digest }) = known else {
             let applied = self.node.status().applied_index;
             let index = requested.unwrap_or(applied);
             let message = format!("the digest at {index} is not known on this node, which has applied {applied}");

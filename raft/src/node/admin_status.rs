@@ -2,6 +2,7 @@
 
 use crate::disk::directory_monitor;
 use crate::finding_codes as codes;
+use crate::health::audit;
 use crate::membership::other_cluster::split_finding;
 use crate::node::admin_extension::AdminExtension;
 use crate::node::{Node, block_sizes, index_cap};
@@ -53,7 +54,8 @@ impl Node {
     }
 
     fn findings(&self, cluster_id: Option<u128>) -> Vec<Finding> {
-        let mut findings = Vec::from_iter(index_cap::finding(&self.inner.context));
+        let mut findings = Vec::from_iter(audit::finding(&self.inner.context));
+        findings.extend(index_cap::finding(&self.inner.context));
         if let Some(cluster_id) = cluster_id {
             findings.extend(split_finding(cluster_id, &self.inner.membership.listed_peer_views()));
         }

@@ -7,7 +7,7 @@ use crate::context::fatal_error::FatalError;
 use crate::disk::{directory_monitor, leader_handoff, log_recovery, space_monitor};
 use crate::election;
 use crate::election::task::Voter as _;
-use crate::health::stall_detector;
+use crate::health::{audit, stall_detector};
 use crate::membership::feature_level::UnsupportedLevel;
 use crate::node::{Inner, compaction, index_cap, leader_tasks};
 use crate::runtime::{Ticker, blocking, panic_message};
@@ -18,6 +18,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, ServerState};
+use prefixd_proto::finding::Finding;
 use prefixd_storage::{PeerDisk, PeerDisks, peer_disks_path};
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -30,8 +31,8 @@ use tokio::time::Instant;
 const TICK: Duration = Duration::from_millis(100);
 /// Interval at which the disk history is stored, unless a member has restarted.
 const DISK_HISTORY_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval at which a full index is logged.
-const FULL_WARNING_INTERVAL: Duration = Duration::from_secs(300);
+/// Interval at which a lasting finding is logged.
+const FINDING_LOG_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Starts all background tasks. They run until the node stops.
 pub(crate) fn start(inner: &Arc<Inner>) {
@@ -51,7 +52,8 @@ pub(crate) fn start(inner: &Arc<Inner>) {
         stall_detector::run(inner.storage.clone()).boxed(),
         stop_raft_without_disk(inner.context.clone()).boxed(),
         watch_raft_and_health(inner.clone()).boxed(),
-        warn_while_index_is_full(inner.context.clone()).boxed(),
+        log_finding(inner.context.clone(), index_cap::finding).boxed(),
+        log_finding(inner.context.clone(), audit::finding).boxed(),
     ];
     for task in tasks {
         spawn_essential(inner.context.clone(), task);
@@ -158,13 +160,13 @@ async fn stop_raft_without_disk(context: Arc<Context>) {
     }
 }
 
-/// Logs a full index, at most once in [`FULL_WARNING_INTERVAL`].
-async fn warn_while_index_is_full(context: Arc<Context>) {
-    let mut ticker = Ticker::new(TICK, &context.stopping);
+/// Logs the finding that `check` returns, at most once in [`FINDING_LOG_INTERVAL`].
+async fn log_finding(context: Arc<Context>, check: fn(&Context) -> Option<Finding>) {
+    let mut ticker = Ticker::new(POLL_INTERVAL, &context.stopping);
     while ticker.tick().await {
-        if let Some(finding) = index_cap::finding(&context) {
+        if let Some(finding) = check(&context) {
             tracing::warn!("{finding}");
-            context.stopping.run_until_cancelled(tokio::time::sleep(FULL_WARNING_INTERVAL)).await;
+            context.stopping.run_until_cancelled(tokio::time::sleep(FINDING_LOG_INTERVAL)).await;
         }
     }
 }

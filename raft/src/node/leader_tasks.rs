@@ -2,7 +2,7 @@
 //! engines as silent, and maintains the membership. The task runs on every node. On a follower, it only compares the
 //! node's flags with the parameters.
 //!
-//! A *sweep* removes expired and excess entries. An *audit* makes every node compare its state with the leader's.
+//! A *sweep* removes expired and excess entries. An *audit* makes the nodes compare their states.
 
 use crate::membership::feature_level::UpgradeBlocked;
 use crate::membership::raft_metrics::is_newly_elected;
@@ -121,16 +121,14 @@ impl<'a> LeaderTasks<'a> {
         membership.record_missing_addresses().await;
     }
 
-    /// Proposes this node's latest digest, which every node compares with its own.
+    /// Proposes an [audit](crate::health::audit).
     async fn audit_if_due(&mut self, now: Instant) {
         if now < self.next_audit {
             return;
         }
         let Inner { context, write, .. } = self.node;
         self.next_audit = now + context.config.timing.audit_interval;
-        if let Some(audit) = context.state.published.latest_digest() {
-            write.propose_best_effort(Command::Audit(audit)).await;
-        }
+        write.propose_best_effort(Command::Audit).await;
     }
 
     /// Warns if this node's flags differ from the cluster's parameters, and again whenever the parameters change.

@@ -36,7 +36,7 @@ use crate::node_status::{NodeStatus, WriteMetrics};
 use crate::recovery::backup::online::Restores;
 use crate::recovery::backup::take::Backups;
 use crate::state::change_history::HistoryPage;
-use crate::state::published::Published;
+use crate::state::published::{Published, StateDigest};
 use crate::write::early_acks::EarlyAck;
 use crate::write::error::{CommittedCommand, SubmitError, Unavailable};
 use crate::write::path::WritePath;
@@ -45,7 +45,7 @@ use admin_extension::AdminExtension;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use prefixd_index::command::{Audit, Command};
+use prefixd_index::command::Command;
 use prefixd_index::delta::Delta;
 use prefixd_index::{Totals, View};
 use prefixd_proto::admin::ExplainRouteResponse;
@@ -320,7 +320,7 @@ impl Node {
     }
 
     /// Returns the latest log index that has a digest, and that digest.
-    pub fn latest_digest(&self) -> Option<Audit> {
+    pub(crate) fn latest_digest(&self) -> Option<StateDigest> {
         self.published().latest_digest()
     }
 

@@ -223,7 +223,7 @@ impl Checker {
                 self.limits.set_policies(set);
             }
             Command::AccessCounts(_) => world.count("access counts", 0, (index, 0)),
-            Command::Audit(_) => world.count("audit", 0, (index, 0)),
+            Command::Audit => world.count("audit", 0, (index, 0)),
             _ => {}
         }
     }

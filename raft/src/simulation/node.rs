@@ -411,9 +411,6 @@ async fn run_periodic_tasks(node: Arc<Node>) {
             node.world.fail(Invariant::Alive, format!("Raft of node {} has ended: {fatal}", node.id));
         }
         let summary = node.core.published.summary();
-        node.world.check(Invariant::Digest, summary.audit_mismatches == 0, || {
-            format!("node {} differs from an audit at {:?}", node.id, summary.last_mismatch)
-        });
         if !node.is_leader() {
             continue;
         }
@@ -426,10 +423,8 @@ async fn run_periodic_tasks(node: Arc<Node>) {
         if tick.is_multiple_of(6) || summary.wants_sweep {
             while node.propose(Command::Sweep).await {}
         }
-        if tick.is_multiple_of(11)
-            && let Some(audit) = node.core.published.latest_digest()
-        {
-            node.propose(Command::Audit(audit)).await;
+        if tick.is_multiple_of(11) {
+            node.propose(Command::Audit).await;
         }
     }
 }

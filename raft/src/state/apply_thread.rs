@@ -10,11 +10,11 @@ use crate::runtime::{micros, panic_message};
 use crate::state::change_history::ChangeHistory;
 use crate::state::cluster_clock::ClusterClock;
 use crate::state::dropped_reports::{DropCause, Producer};
-use crate::state::published::{MonotonicClock, Published, StateSummary};
+use crate::state::published::{MonotonicClock, Published, StateDigest, StateSummary};
 use crate::types::{Entry, Membership, Payload, Proposal, Reply, SnapshotMeta, log_pos};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use prefixd_index::command::{Audit, Command};
+use prefixd_index::command::Command;
 use prefixd_index::shares::{EntryWeights, TenantMemory};
 use prefixd_index::{
     Applied, BatchOutcome, EvictionCounts, Index, IndexStatus, Listing, ListingPage, SnapshotAborted, SnapshotInfo,
@@ -214,6 +214,7 @@ impl ApplyHandle {
             applied: watch::Sender::new(state.applied.map_or(0, |pos| pos.index)),
             summary: Mutex::default(),
             digests: Mutex::default(),
+            audits: Mutex::default(),
             changes: ChangeHistory::new(limits.change_history_bytes()),
             costs: Mutex::default(),
             dropped_reports: Mutex::default(),
@@ -411,7 +412,7 @@ impl ApplyThread {
         self.counters.applied_bytes += proposal.0.len() as u64 + ENTRY_OVERHEAD_BYTES;
         self.published.changes.push(pos.index, self.state.index.take_changes());
         match &stamped.command {
-            Command::Audit(audit) => self.audit(audit.index, audit.digest),
+            Command::Audit => self.published.push_audit(pos.index, self.state.index.digest()),
             Command::Deltas(batches) => self.published.costs.lock().record(batches, began_us, self.published.mono_us()),
             Command::Sweep => self.counters.sweeps += 1,
             Command::ClusterMeta(_) => self.counters.meta_was_set = true,
@@ -419,23 +420,6 @@ impl ApplyThread {
         }
         self.update_counters(&applied);
         Ok(Reply { removed: removed_entries(&applied), wants_sweep: self.state.index.wants_sweep() })
-    }
-
-    /// Compares the leader's `digest` at a log index with that of this node, if it is still kept.
-    fn audit(&mut self, log_index: u64, digest: u128) {
-        if let Some(ours) = self.published.digest_at(log_index)
-            && ours != digest
-        {
-            tracing::error!(
-                index = log_index,
-                ours = format!("{ours:032x}"),
-                leader = format!("{digest:032x}"),
-                "the index of this node has diverged from the leader's (their digests differ) and gives wrong answers; \
-                 move its data directory away and start it empty with --bootstrap=never"
-            );
-            self.counters.audit_mismatches += 1;
-            self.counters.last_mismatch = Some(log_index);
-        }
     }
 
     fn update_counters(&mut self, applied: &Applied) {
@@ -470,6 +454,7 @@ impl ApplyThread {
     /// Restarts the published digests and changes at the last applied log entry.
     fn reset_history(&self) {
         self.published.digests.lock().clear();
+        self.published.audits.lock().clear();
         if let Some(pos) = self.state.applied {
             self.remember_digest(pos.index);
             self.published.changes.reset(pos.index);
@@ -477,7 +462,7 @@ impl ApplyThread {
     }
 
     fn remember_digest(&self, log_index: u64) {
-        self.published.push_digest(Audit { index: log_index, digest: self.state.index.digest() });
+        self.published.push_digest(StateDigest { index: log_index, digest: self.state.index.digest() });
     }
 
     fn begin_snapshot(&mut self, preimage_limit: usize) -> SnapshotPoint {

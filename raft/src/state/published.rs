@@ -8,15 +8,25 @@ use crate::state::tenant_costs::TenantCosts;
 use crate::types::Membership;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use prefixd_index::command::{Audit, ClusterMeta};
+use prefixd_index::command::ClusterMeta;
 use prefixd_index::{EvictionCounts, Totals, View};
+use prefixd_proto::node::Audit;
 use prefixd_storage::LogPos;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
 
-/// Number of recent digests that are kept for audits and operators.
+/// Number of recent digests that are kept for operators.
 const MAX_DIGESTS: usize = 16_384;
+/// Number of recent audits that are kept, so that nodes at different log indexes have an audit in common.
+const MAX_AUDITS: usize = 8;
+
+/// The digest of the state after the log entry at `index`.
+#[derive(Copy, Clone, Debug)]
+pub(crate) struct StateDigest {
+    pub(crate) index: u64,
+    pub(crate) digest: u128,
+}
 
 /// State and counters for status and metrics, published after each job. The counters start with the process.
 #[derive(Clone, Debug, Default)]
@@ -37,10 +47,6 @@ pub(crate) struct StateSummary {
     /// Bytes of the commands that were applied since the start, plus a fixed overhead for each.
     pub(crate) applied_bytes: u64,
     pub(crate) sweeps: u64,
-    /// Audits in which the digest of this node differed from the leader's.
-    pub(crate) audit_mismatches: u64,
-    /// Log index of the last differing digest.
-    pub(crate) last_mismatch: Option<u64>,
     /// Batches that were skipped because they were already applied.
     pub(crate) duplicate_batches: u64,
     /// Updates that were ignored because their tenant has too many replicas.
@@ -62,7 +68,9 @@ pub(crate) struct Published {
     pub(super) applied: watch::Sender<u64>,
     pub(super) summary: Mutex<StateSummary>,
     /// Recent log indexes in ascending order, each with the digest of the state after it.
-    pub(super) digests: Mutex<VecDeque<Audit>>,
+    pub(super) digests: Mutex<VecDeque<StateDigest>>,
+    /// The digests at the latest audits, in ascending order of their log indexes.
+    pub(crate) audits: Mutex<Vec<Audit>>,
     pub(crate) changes: ChangeHistory,
     pub(crate) costs: Mutex<TenantCosts>,
     pub(crate) dropped_reports: Mutex<DroppedReports>,
@@ -101,23 +109,32 @@ impl Published {
     }
 
     /// Adds the digest of the next log index, and keeps the latest [`MAX_DIGESTS`].
-    pub(super) fn push_digest(&self, audit: Audit) {
+    pub(super) fn push_digest(&self, digest: StateDigest) {
         let mut digests = self.digests.lock();
         if digests.len() == MAX_DIGESTS {
             digests.pop_front();
         }
-        digests.push_back(audit);
+        digests.push_back(digest);
+    }
+
+    /// Adds the digest at an audit, and keeps the latest [`MAX_AUDITS`].
+    pub(super) fn push_audit(&self, index: u64, digest: u128) {
+        let mut audits = self.audits.lock();
+        if audits.len() == MAX_AUDITS {
+            audits.remove(0);
+        }
+        audits.push(Audit { index, digest: digest as u64 });
     }
 
     /// Latest log index with its digest.
-    pub(crate) fn latest_digest(&self) -> Option<Audit> {
+    pub(crate) fn latest_digest(&self) -> Option<StateDigest> {
         self.digests.lock().back().copied()
     }
 
     /// Digest after a log index was applied, if it is still kept.
     pub(crate) fn digest_at(&self, index: u64) -> Option<u128> {
         let digests = self.digests.lock();
-        let position = digests.binary_search_by_key(&index, |audit| audit.index).ok()?;
+        let position = digests.binary_search_by_key(&index, |digest| digest.index).ok()?;
         Some(digests[position].digest)
     }
 }

@@ -89,8 +89,8 @@ fn encode_log(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::
 }
 
 fn encode_apply_results(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Result {
-    let mismatches = status.audit_mismatches;
-    counter(encoder, "prefixd_audit_mismatches", "Audits in which the index digest of this node differed", mismatches)?;
+    let help = "1 when the digest of this node's index is not that of a majority";
+    gauge(encoder, "prefixd_diverged", help, f64::from(status.has_diverged))?;
     let duplicates = status.duplicate_batches;
     counter(encoder, "prefixd_duplicate_batches", "Batches skipped because they were applied before", duplicates)?;
     let help = "Updates ignored because their tenant has too many replicas";

@@ -403,7 +403,8 @@ impl Node {
         assert!(status.is_none(), "{} ended by itself ({status:?}):\n{}", self.name, self.log_tail());
     }
 
-    fn process_id(&self) -> Option<u32> {
+    /// Id of the running process.
+    pub fn process_id(&self) -> Option<u32> {
         self.process.lock().unwrap().as_ref().map(Child::id)
     }
 

@@ -47,7 +47,7 @@ const REQUIRED: [&str; 20] = [
     "disk_free",
     "lag_entries",
     "stale_seconds",
-    "audit_mismatches",
+    "diverged",
     "log_growth_ratio",
     "index_full",
     "pool_saturated",

@@ -71,7 +71,9 @@ tests:
       - { series: 'prefixd_findings{namespace="p",pod="d",code="data_moved_aside",severity="degraded"}', values: "1x60" }
       - { series: 'prefixd_storage_snapshots_set_aside_total{namespace="p",pod="c"}', values: "0x30 1x30" }
       - { series: 'prefixd_clock_skew_seconds{namespace="p",pod="a"}', values: "-3600x60" }
-      - { series: 'prefixd_clock_skew_seconds{namespace="p",pod="b"}', values: "0.2x60" }
+      - { series: 'prefixd_clock_skew_seconds{namespace="p",pod="b"}', values: "-3600x60" }
+      - { series: 'prefixd_cluster_timestamp_seconds{namespace="p",pod="a"}', values: "0+60x60" }
+      - { series: 'prefixd_cluster_timestamp_seconds{namespace="p",pod="b"}', values: "3600+60x60" }
       - { series: 'prefixd_tls_certificate_expiry_timestamp_seconds{namespace="p",pod="a",port="node"}', values: "864000x150" }
       - { series: 'prefixd_diverged{namespace="p",pod="a"}', values: "0x30 1x30" }
       - { series: 'prefixd_diverged{namespace="p",pod="b"}', values: "0x60" }

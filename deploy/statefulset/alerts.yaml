@@ -301,13 +301,17 @@ groups:
           summary: prefixd node {{ $labels.pod }} found a corrupted snapshot
           description: A snapshot on its disk failed verification. The node recovered without loss from an older one, its log or a peer. Replace the disk.
           runbook: deploy/statefulset/README.md#disk-failed
+      # Compares with the clock of Prometheus, because cluster time stays ahead after fast clocks were corrected.
       - alert: PrefixdClockSkew
-        expr: abs(max by (namespace, job, pod) (prefixd_clock_skew_seconds)) > 5
+        expr: >-
+          abs(max by (namespace, job, pod) (
+          prefixd_cluster_timestamp_seconds + prefixd_clock_skew_seconds - timestamp(prefixd_clock_skew_seconds)
+          )) > 5
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: The clock of prefixd node {{ $labels.pod }} is {{ $value | humanize }} seconds off cluster time
-          description: Nothing expires early. If this node became the leader, cluster time would drift towards its clock by up to 1%. A positive value means its clock is ahead.
+          summary: The clock of prefixd node {{ $labels.pod }} is {{ $value | humanize }} seconds off that of Prometheus
+          description: One wrong clock is harmless. If most clocks are ahead, entries expire early at the next election. A positive value means its clock is ahead.
           runbook: deploy/statefulset/README.md#clock-skew
       - alert: PrefixdCertificateExpires
         expr: prefixd_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400

@@ -1,18 +1,20 @@
 //! Wall clocks that are an hour wrong, on a follower and on the leader, while entries expire; and a cluster that was
 //! off for an hour. Entries never expire early, they do expire, digests stay equal, and the skew metric shows whose
-//! clock is wrong.
+//! clock is wrong. Once wrong clocks are corrected, reports with the right time are found.
 
 use prefixd_harness::cluster::{Cluster, Node, channel};
 use prefixd_harness::durations::Durations;
 use prefixd_harness::http::{metric, push_policies};
+use prefixd_harness::in_process::{eviction, lookup, update};
 use prefixd_harness::options::{is_long, rounds, seeded_rng, sized};
-use prefixd_harness::producer::{MAX_LISTED_ERRORS, Producer};
+use prefixd_harness::producer::{MAX_LISTED_ERRORS, Producer, committed};
 use prefixd_harness::shim::{WallClock, library};
 use prefixd_harness::traffic::Traffic;
 use prefixd_proto::admin::SweepRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
+use prefixd_proto::inferencecache::CacheStateUpdate;
 use serde_json::json;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 const NODES: usize = 3;
 const HOUR_S: i64 = 3_600;
@@ -168,4 +170,49 @@ async fn wrong_clocks_never_expire_entries_early() {
          {seed} | entries with a lifetime of 3 s were found for {}; after an hour off all had expired | {summary}",
         lifetimes.summary()
     );
+}
+
+/// Reports a hash with the true time of `age` ago.
+async fn report_with_age(cluster: &Cluster, hash: &str, age: Duration) {
+    let report = async || {
+        let timestamp_us = (UNIX_EPOCH.elapsed().unwrap() - age).as_micros() as i64;
+        let update = CacheStateUpdate { timestamp_us, ..update(hash, 100) };
+        cluster.nodes[0].client().report_cache_state(tokio_stream::once(update)).await
+    };
+    cluster.wait("a report", report).await;
+}
+
+async fn is_found(cluster: &Cluster, hash: &str) -> bool {
+    cluster.nodes[0].client().lookup_route(lookup(hash)).await.unwrap().get_ref().reason_code == "PREFIX_MATCH"
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reports_are_found_evicted_and_expired_after_all_clocks_were_wrong() {
+    let ttl = Duration::from_secs(600);
+    for (nodes, offset_s) in [(3, 2 * HOUR_S), (1, 2 * HOUR_S), (3, -2 * HOUR_S)] {
+        let mut cluster = Cluster::new(nodes, &["--default-ttl=600s"]);
+        let clocks = Vec::from_iter(cluster.nodes.iter_mut().map(|node| WallClock::install(node, library())));
+        clocks.iter().for_each(|clock| clock.set_offset(offset_s));
+        cluster.start().await;
+        report_with_age(&cluster, "first", Duration::ZERO).await;
+        clocks.iter().for_each(|clock| clock.set_offset(0));
+        wait_skews(&cluster, &[-offset_s; NODES]).await;
+
+        report_with_age(&cluster, "new", Duration::ZERO).await;
+        assert!(is_found(&cluster, "new").await, "{nodes} clocks were off by {offset_s} s");
+        cluster.nodes[0].client().publish_event(committed(eviction("new"))).await.unwrap();
+        assert!(!is_found(&cluster, "new").await);
+
+        // The election advances a cluster time that is behind.
+        cluster.kill_all();
+        cluster.start().await;
+        report_with_age(&cluster, "middle-aged", ttl / 2).await;
+        report_with_age(&cluster, "expired", ttl * 2).await;
+        assert!(!is_found(&cluster, "expired").await);
+        report_with_age(&cluster, "expiring", ttl - SHORT_TTL).await;
+        let has_expired = async || if is_found(&cluster, "expiring").await { Err("it is found") } else { Ok(()) };
+        cluster.wait("the entry to expire", has_expired).await;
+        assert!(is_found(&cluster, "middle-aged").await);
+        cluster.assert_digests_equal().await;
+    }
 }

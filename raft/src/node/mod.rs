@@ -35,7 +35,9 @@ use crate::membership::state::MembershipState;
 use crate::node_status::{NodeStatus, WriteMetrics};
 use crate::recovery::backup::online::Restores;
 use crate::recovery::backup::take::Backups;
+use crate::runtime::wall_us;
 use crate::state::change_history::HistoryPage;
+use crate::state::cluster_clock;
 use crate::state::published::{Published, StateDigest};
 use crate::write::early_acks::EarlyAck;
 use crate::write::error::{CommittedCommand, SubmitError, Unavailable};
@@ -255,6 +257,11 @@ impl Node {
     /// Cluster time in microseconds since the Unix epoch. Never runs backwards on a node. Cheap.
     pub fn now_us(&self) -> u64 {
         self.published().now_us()
+    }
+
+    /// Converts a producer's timestamp to cluster time. A missing timestamp, which is 0, stays missing.
+    pub fn report_time_us(&self, timestamp_us: u64) -> u64 {
+        if timestamp_us == 0 { 0 } else { cluster_clock::report_time_us(timestamp_us, wall_us(), self.now_us()) }
     }
 
     /// Brings [`Node::now_us`] up to date by committing a [`Command::Sweep`]. After a start, the clock continues from

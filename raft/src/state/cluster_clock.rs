@@ -9,11 +9,13 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 /// Cluster time is corrected towards the wall clock by at most the elapsed time divided by this, that is by 1%.
 const SLEW_DIVISOR: u64 = 100;
+/// The timestamps of reports are shifted by multiples of this, so that consecutive reports keep their order.
+const SHIFT_STEP_US: u64 = 1_000_000;
 
 /// The leader's clock for the timestamps of commands, during one term.
 ///
 /// It steps forward once, to the median wall clock of the voters. Apart from that, it is only slewed (corrected
-/// gradually) towards the leader's wall clock.
+/// gradually) towards that median.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterTimeSource {
     /// Cluster time at `mono_us`.
@@ -75,6 +77,18 @@ pub(crate) fn median_wall_us(walls_us: &[u64], voters: usize) -> Option<u64> {
     let mut sorted = walls_us.to_vec();
     sorted.sort_unstable();
     sorted.get((sorted.len() - 1) / 2).copied()
+}
+
+/// Converts the timestamp of a report to cluster time, given the current `wall_us` and `cluster_us`.
+///
+/// Cluster time never steps back, so it stays ahead long after fast clocks were corrected. A node can't tell that from
+/// a slow clock of its own, so the report keeps the lower of its ages by the two clocks.
+pub(crate) fn report_time_us(timestamp_us: u64, wall_us: u64, cluster_us: u64) -> u64 {
+    let ahead_us = cluster_us.saturating_sub(wall_us);
+    if ahead_us < SHIFT_STEP_US {
+        return timestamp_us;
+    }
+    timestamp_us.saturating_add(ahead_us.div_ceil(SHIFT_STEP_US).saturating_mul(SHIFT_STEP_US))
 }
 
 /// Current cluster time for lookups: the last applied timestamp plus the time since then. Lock-free, with one writer

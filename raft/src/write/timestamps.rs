@@ -17,7 +17,7 @@ pub(crate) trait Clocks: Runtime {
     fn term(&self) -> u64;
     /// Source of the cluster time and the monotonic clock.
     fn published(&self) -> &Published;
-    /// Wall clock of this node.
+    /// Wall clock towards which the cluster time is slewed.
     fn wall_us(&self) -> u64;
     /// Median wall clock of the voters that answer, including this node; `None` if fewer than a quorum answer.
     fn median_wall_clock(&self) -> impl Future<Output = Option<u64>> + Send;

@@ -17,25 +17,28 @@ impl Clocks for Dispatcher {
     }
 
     fn wall_us(&self) -> u64 {
-        wall_us()
+        self.recent_median().unwrap_or_else(wall_us)
     }
 
     async fn median_wall_clock(&self) -> Option<u64> {
-        let others = self.context.other_voters()?;
-        let voters = others.len() + 1;
-        let statuses = &self.context.peer_statuses;
-
-        // A recent status tells a peer's clock without a call, once its age is added.
-        let recent = others.values().filter_map(|addr| statuses.recent(addr));
-        let estimated = recent.map(|sample| sample.status.wall_us.saturating_add(micros(sample.received_at.elapsed())));
-        if let Some(median_us) = median_with_own_clock(estimated.collect(), voters) {
+        if let Some(median_us) = self.recent_median() {
             return Some(median_us);
         }
-
-        // The recent statuses don't cover a quorum, so ask the voters now.
-        let answers: Vec<_> = statuses.ask_all(others).collect().await;
+        let others = self.context.other_voters()?;
+        let voters = others.len() + 1;
+        let answers: Vec<_> = self.context.peer_statuses.ask_all(others).collect().await;
         let answered = answers.into_iter().filter_map(|(_, answer)| answer.ok());
         median_with_own_clock(answered.map(|status| status.wall_us).collect(), voters)
+    }
+}
+
+impl Dispatcher {
+    /// Estimates the median from the recent statuses and their ages; `None` if they don't cover a quorum.
+    fn recent_median(&self) -> Option<u64> {
+        let others = self.context.other_voters()?;
+        let recent = others.values().filter_map(|addr| self.context.peer_statuses.recent(addr));
+        let estimated = recent.map(|sample| sample.status.wall_us.saturating_add(micros(sample.received_at.elapsed())));
+        median_with_own_clock(estimated.collect(), others.len() + 1)
     }
 }
 

@@ -19,7 +19,7 @@ use crate::traces::spans::submit as submit_traced;
 use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt, TryFutureExt};
-use prefixd_index::delta::Delta;
+use prefixd_index::delta::{Delta, EventKind};
 use prefixd_proto::codec::decode_failed;
 use prefixd_proto::inferencecache::{Ack, CacheEvent};
 use prefixd_proto::ingest::{self, DropCounts, Report};
@@ -114,7 +114,10 @@ impl GrpcContext {
         let mut drops = DropCounts::default();
         let event = ingest::event(event, &mut drops);
         self.metrics.ingest.count_drops(&drops);
-        if let Some(event) = event {
+        if let Some(mut event) = event {
+            if let EventKind::ReplicaUpdated { timestamp_us } = &mut event.kind {
+                *timestamp_us = self.node.report_time_us(*timestamp_us);
+            }
             yield_for_cancellation().await;
             if let Err(deltas) = self.try_submit_early(vec![Delta::Event(event)], mode) {
                 // The event can't be acknowledged early, so wait for its commit.
@@ -227,7 +230,8 @@ impl ReportReader<'_> {
         let update = report.next_update(node.max_update_bytes(), &mut drops);
         metrics.ingest.count_drops(&drops);
         self.warnings.add_drops(node, &report, &drops);
-        if let Some(update) = update.map_err(decode_failed)? {
+        if let Some(mut update) = update.map_err(decode_failed)? {
+            update.timestamp_us = node.report_time_us(update.timestamp_us);
             if let Some(contradiction) = node.view().contradiction_warning(&update) {
                 metrics.ingest.count_contradiction();
                 self.warnings.add(contradiction);

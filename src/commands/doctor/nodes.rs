@@ -229,7 +229,7 @@ fn quorum_by_metrics(pages: &[MetricsPage], error: &str) -> Result<Outcome, Prob
     }
 }
 
-/// Compares the clocks of the nodes with the cluster time and with this machine.
+/// Compares the clocks of the nodes with the clock of this machine.
 pub(super) async fn check_clocks(setup: &Setup) -> Result<Outcome, Problem> {
     let mut differences = Vec::new();
     for page in &setup.pages {
@@ -249,11 +249,6 @@ pub(super) async fn check_clocks(setup: &Setup) -> Result<Outcome, Problem> {
         // Zero if the node read its clock while this command waited for the page.
         let difference = clock - clock.max(before).min(seconds_since_epoch());
         differences.push((difference, format!("the clocks of {} and this machine", page.address)));
-        // Cluster time counts from zero until the first command sets it.
-        let is_cluster_time_set = time > Duration::from_hours(24).as_secs_f64();
-        if is_cluster_time_set {
-            differences.push((skew, format!("the clock of {} and cluster time", page.address)));
-        }
     }
     let largest = differences.into_iter().max_by(|(a, _), (b, _)| a.abs().total_cmp(&b.abs()));
     Ok(match largest {

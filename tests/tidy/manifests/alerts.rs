@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// Functions and operators of PromQL that the alerts use.
-const PROMQL_WORDS: [&str; 17] = [
+const PROMQL_WORDS: [&str; 18] = [
     "abs",
     "absent",
     "and",
@@ -27,6 +27,7 @@ const PROMQL_WORDS: [&str; 17] = [
     "rate",
     "sum",
     "time",
+    "timestamp",
     "unless",
 ];
 /// Labels of every target of a ServiceMonitor, and of histograms.

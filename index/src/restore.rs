@@ -23,18 +23,17 @@ pub struct RestoreStep {
 /// Content of a [`RestoreStep`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum RestoreAction {
-    /// Clears every replica, except those whose engines have registered in this cluster.
+    /// Begins a restore.
     Begin {
         /// Id of the last restore, finished or not. The step is ignored if another restore has begun since.
         previous: Option<u64>,
-        /// Id of this cluster.
-        cluster_id: u128,
     },
-    /// Adds the engines that aren't registered. Their producers must register again, which clears their replicas.
+    /// Adds the engines that have neither a registration nor entries. Their producers must register again, which
+    /// clears their replicas.
     Engines(Vec<(RegisteredEngine, EngineState)>),
     /// Adds the stats of the replicas that have none.
     Stats(Vec<StatsRow>),
-    /// Adds the entries that are missing and haven't expired.
+    /// Adds the entries that are missing, haven't expired, and fit within the cap and the quotas.
     Entries(EntryPage),
     /// Marks the restore as finished.
     End,

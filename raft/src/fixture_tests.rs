@@ -191,7 +191,7 @@ fn commands() -> [(&'static str, Command); 14] {
             Command::Restore(Box::new(RestoreStep {
                 id: 7,
                 number: 0,
-                action: RestoreAction::Begin { previous: Some(5), cluster_id: 9 },
+                action: RestoreAction::Begin { previous: Some(5) },
             })),
         ),
         ("set-entry-weights", Command::SetEntryWeights(weights())),

@@ -5,7 +5,7 @@ use prefixd_harness::command_line::{ctl, ctl_ok};
 use prefixd_harness::http::metric;
 use prefixd_harness::producer::Producer;
 use prefixd_proto::admin::{RecoverRequest, StatusResponse};
-use prefixd_proto::inferencecache::{CacheStateUpdate, PrefixEntry};
+use prefixd_proto::inferencecache::{CacheEvent, CacheStateUpdate, PrefixEntry, cache_event};
 use std::fs::File;
 use std::path::Path;
 use std::process::Stdio;
@@ -67,10 +67,16 @@ async fn a_restore_outlives_its_command_and_is_repeated_after_the_leader_dies() 
     let before = cluster.wait_status(0, "the feature level", |status| status.feature_level >= 3).await;
     let file = cluster.root().join("backup");
     back_up(&cluster, &file).await;
-    Producer::new(1).report_all(&cluster, 0, 0..10).await;
+    let later = Producer::new(1);
+    later.report_all(&cluster, 0, 0..10).await;
+    let all_entries = cluster.nodes[0].status().await.unwrap().entries;
+    let CacheStateUpdate { tenant_id, replica_id, .. } = saved.update(0);
+    let mut clear = CacheEvent { tenant_id, replica_id, model_id: "filler".into(), ..Default::default() };
+    clear.set_type(cache_event::Type::AllCleared);
+    cluster.nodes[0].client().publish_event(clear).await.unwrap();
 
     begin_restore(&cluster, 0, &file).await.kill().await.unwrap();
-    cluster.wait_status(0, "the end", |status| !is_unfinished(status) && status.entries == before.entries).await;
+    cluster.wait_status(0, "the end", |status| !is_unfinished(status) && status.entries == all_entries).await;
 
     let mut was_interrupted = false;
     // The restore may end just before the kill.
@@ -91,10 +97,11 @@ async fn a_restore_outlives_its_command_and_is_repeated_after_the_leader_dies() 
     ctl_ok(&cluster, follower, &["restore", file.to_str().unwrap(), "--yes"]).await;
     cluster.assert_digests_equal().await;
     for status in cluster.wait_ready().await {
-        assert_eq!((status.entries, &status.cluster_id), (before.entries, &before.cluster_id));
+        assert_eq!((status.entries, &status.cluster_id), (all_entries, &before.cluster_id));
     }
     cluster.wait_status(follower, "the end", |status| !is_unfinished(status)).await;
     saved.assert_all_found(&cluster).await;
+    later.assert_all_found(&cluster).await;
     cluster.assert_no_panic();
 }
 

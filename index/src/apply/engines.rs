@@ -132,7 +132,7 @@ impl Index {
     }
 
     /// Removes registrations, and clears their replicas.
-    pub(super) fn remove_engines(&mut self, guard: &CatalogGuard<'_>, engines: &[&Arc<SharedEngine>]) {
+    fn remove_engines(&mut self, guard: &CatalogGuard<'_>, engines: &[&Arc<SharedEngine>]) {
         let remaining = self.tables.engines.load().without(engines.iter().map(|engine| engine.id()));
         for shared in engines {
             self.digest = self.digest.wrapping_sub(digest::engine(&shared.engine, &shared.state.load()));

@@ -1,7 +1,7 @@
 //! Applies the steps of a [restore](crate::restore), while producers continue to report.
 //!
-//! Entries that were reported since the restore began are kept, and an engine that has registered in this cluster
-//! receives no entries from the backup. For other replicas, the backup can bring back an entry that was just evicted.
+//! A restore only adds entries, and never changes or displaces an existing entry or registration. A registered engine
+//! receives no entries from the backup. For other replicas, the backup can bring back an entry that was evicted.
 //! Saved times are clamped to the present, because the clock of the backup's cluster may have been ahead.
 
 use crate::applied::Applied;
@@ -9,6 +9,7 @@ use crate::apply::Index;
 use crate::apply::engines::is_valid_registration;
 use crate::apply::registry::CatalogGuard;
 use crate::apply::write::EntryOwner;
+use crate::catalog::names::Tenant;
 use crate::engine::{EngineState, EngineStatus, RegisteredEngine, Registration, ReplicaId};
 use crate::limits::{MAX_ENGINES, MAX_ID_BYTES, RESERVED_TENANT, is_valid_name};
 use crate::period;
@@ -30,13 +31,12 @@ impl Index {
         let tables = Arc::clone(&self.tables);
         let guard = CatalogGuard::new(&tables);
         match &step.action {
-            RestoreAction::Begin { cluster_id, .. } => self.clear_for_restore(&guard, *cluster_id),
-            RestoreAction::Engines(rows) => self.restore_engines(log_index, rows),
+            RestoreAction::Engines(rows) => self.restore_engines(&guard, log_index, rows),
             RestoreAction::Stats(rows) => rows.iter().for_each(|row| self.restore_stats(&guard, row)),
             RestoreAction::Entries(page) => {
                 entry_count = entry_count.saturating_add(self.restore_page(&guard, page, applied));
             }
-            RestoreAction::End => {}
+            RestoreAction::Begin { .. } | RestoreAction::End => {}
         }
         let is_finished = step.action == RestoreAction::End;
         self.restore = Some(RestoreProgress {
@@ -50,7 +50,7 @@ impl Index {
 
     /// Returns the number of entries that the earlier steps have added, or `None` if `step` is out of sequence.
     fn entries_restored_before(&self, step: &RestoreStep) -> Option<u64> {
-        if let RestoreAction::Begin { previous, .. } = step.action
+        if let RestoreAction::Begin { previous } = step.action
             && previous == self.restore.map(|last| last.id)
         {
             return Some(0);
@@ -60,25 +60,7 @@ impl Index {
         is_next.then_some(last.entries)
     }
 
-    /// Removes the registrations from other clusters, and clears all replicas without a registration.
-    fn clear_for_restore(&mut self, guard: &CatalogGuard<'_>, cluster_id: u128) {
-        let engines = self.tables.engines.load_full();
-        let foreign = Vec::from_iter(engines.iter().filter(|engine| engine.registration().cluster_id != cluster_id));
-        self.remove_engines(guard, &foreign);
-        let uncleared = self.replicas.iter().filter(|(_, replica)| !replica.is_cleared());
-        // Cleared replicas are numbered in this order, so it must be the same on all nodes.
-        let mut by_name = BTreeMap::new();
-        for (_, replica) in uncleared {
-            by_name.insert(replica.shared.id(), Arc::clone(&replica.shared));
-        }
-        for (id, replica) in by_name {
-            if self.is_restorable_replica(&id) {
-                self.clear_replica(guard, &replica);
-            }
-        }
-    }
-
-    /// True for a valid replica whose engine hasn't registered in this cluster.
+    /// True for a valid replica that has no registration, or a restored one.
     fn is_restorable_replica(&self, id: &ReplicaId) -> bool {
         [&id.tenant, &id.model, &id.replica].iter().all(|name| is_valid_name(name))
             && id.tenant != RESERVED_TENANT
@@ -89,12 +71,17 @@ impl Index {
         self.time_us.saturating_sub(last_seen_us) >= self.ttl_us(tenant)
     }
 
-    fn restore_engines(&mut self, log_index: u64, rows: &[(RegisteredEngine, EngineState)]) {
+    fn restore_engines(&mut self, guard: &CatalogGuard<'_>, log_index: u64, rows: &[(RegisteredEngine, EngineState)]) {
         let room = MAX_ENGINES.saturating_sub(self.tables.engines.load().len());
         let mut restored = BTreeMap::new();
         for (saved, state) in rows {
             let id = &saved.registration.id;
             if restored.len() >= room || !is_valid_registration(&saved.registration) || self.engine(id).is_some() {
+                continue;
+            }
+            // The entries of an unregistered producer would be cleared when the restored registration expires.
+            let replica = self.find_replica(guard, &id.tenant, &id.model, &id.replica);
+            if replica.is_some_and(|replica| self.replicas[replica.number].entries > 0) {
                 continue;
             }
             let registration = Registration {
@@ -129,13 +116,12 @@ impl Index {
         }
     }
 
-    /// Restores a page, and then enforces the limits. Returns the number of new entries.
+    /// Restores a page. Returns the number of new entries.
     fn restore_page(&mut self, guard: &CatalogGuard<'_>, page: &EntryPage, applied: &mut Applied) -> u64 {
-        let mut added_by_tenant: BTreeMap<&str, u64> = BTreeMap::new();
+        let mut added = 0;
         let decoded = page.for_each_chain(|entry, blocks| {
             if self.is_restorable_entry(entry) {
-                let added = self.restore_chain(guard, entry, blocks, applied);
-                *added_by_tenant.entry(&entry.replica.tenant).or_default() += added;
+                added += self.restore_chain(guard, entry, blocks, applied);
             }
             Ok(())
         });
@@ -143,10 +129,7 @@ impl Index {
         if decoded.is_err() {
             applied.refused += 1;
         }
-        for (tenant, added) in &added_by_tenant {
-            self.enforce_limits(guard, tenant, *added, applied);
-        }
-        added_by_tenant.values().sum()
+        added
     }
 
     /// True if an entry is valid, is neither cleared nor expired, and belongs to a restorable replica.
@@ -164,8 +147,8 @@ impl Index {
         cleared.is_none() && is_current && has_valid_partition && self.is_restorable_replica(&id)
     }
 
-    /// Removes the blocks that the replica already holds from `blocks`, and writes the others with the names and
-    /// attributes of `entry`. Returns the number of new entries.
+    /// Removes the blocks that the replica already holds or that don't fit from `blocks`, and writes the others with
+    /// the names and attributes of `entry`. Returns the number of new entries.
     fn restore_chain(
         &mut self,
         guard: &CatalogGuard<'_>,
@@ -185,11 +168,28 @@ impl Index {
             self.store.prefetch(owner.replica.domain.id, hash);
         }
         blocks.retain(|block| !self.holds(&owner, block.hash));
+        blocks.truncate(self.room_for_entries(&owner.replica.domain.tenant));
+        if blocks.is_empty() {
+            self.remove_if_unused(guard, owner.replica.number, owner.partition.number);
+            return 0;
+        }
         let run = EntryRun { last_seen_us: period::clamp_seen_us(entry.run.last_seen_us, self.time_us), ..*entry.run };
         self.changes.record_added(&owner, blocks);
         let added = self.write_saved(&owner, blocks, &run);
         self.remove_owner_if_empty(guard, owner, blocks, applied);
         added
+    }
+
+    /// Number of entries that a tenant can add without an eviction by the cap or its quota, even if each entry is a new
+    /// prefix.
+    fn room_for_entries(&self, tenant: &Tenant) -> usize {
+        let mut room = self.meta.entry_cap().map_or(u64::MAX, |cap| cap.saturating_sub(self.capped_entries()));
+        if let Some(&quota) = self.policies.quotas.get(&*tenant.name) {
+            let max_entries = self.meta.tenant_limits.entry_limit(quota).unwrap_or(u64::MAX);
+            room = room.min(quota.saturating_sub(tenant.prefixes.get()));
+            room = room.min(max_entries.saturating_sub(tenant.entries.get()));
+        }
+        usize::try_from(room).unwrap_or(usize::MAX)
     }
 
     /// True if the replica has an entry for this hash in the partition.

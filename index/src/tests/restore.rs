@@ -10,9 +10,6 @@ use crate::{CacheChange, ChangeKind, ChangedPrefix, Index, SnapshotLoader, Snaps
 use prefixd_test_seeds::{scaled, seeds};
 use std::collections::BTreeSet;
 
-/// The cluster in which the generator registers its engines.
-const CLUSTER: u128 = 1;
-
 /// Replica, hash scheme, adapter and hash.
 type Entries = BTreeSet<(ReplicaId, String, String, Vec<u8>)>;
 
@@ -83,7 +80,7 @@ fn watch(copy: &mut Entries, changes: Vec<CacheChange>) {
 }
 
 fn steps(backup: &mut Index) -> Vec<Command> {
-    let mut actions = vec![RestoreAction::Begin { previous: None, cluster_id: CLUSTER }];
+    let mut actions = vec![RestoreAction::Begin { previous: None }];
     for record in records(backup) {
         match record {
             SnapshotRecord::Engines(rows) => actions.push(RestoreAction::Engines(rows)),
@@ -100,7 +97,7 @@ fn steps(backup: &mut Index) -> Vec<Command> {
 }
 
 #[test]
-fn a_restore_replaces_all_entries_but_those_of_registered_engines() {
+fn a_restore_adds_the_entries_of_unregistered_replicas() {
     for seed in seeds(scaled(30)) {
         let mut generator = CommandGenerator::new(seed);
         let mut backup = random_index(&mut generator);
@@ -109,13 +106,44 @@ fn a_restore_replaces_all_entries_but_those_of_registered_engines() {
         apply(&mut index, 0, Command::SetPolicy(PolicySet::default()));
         let view = index.view();
         let mut expected = entries(&mut index);
-        expected.retain(|(id, ..)| view.epoch_and_cluster_id(id).is_some());
-        expected.extend(entries(&mut backup).into_iter().filter(|(id, ..)| view.epoch_and_cluster_id(id).is_none()));
+        let mut saved = entries(&mut backup);
+        saved.retain(|(id, ..)| view.epoch_and_cluster_id(id).is_none());
+        // A replica with entries doesn't get the backup's registration, nor the entries that depend on it.
+        let engines = backup.view().engines().into_iter().map(|listed| listed.engine.registration.id);
+        let taken_over =
+            Vec::from_iter(engines.filter(|id| view.entries_of(id) > 0 && view.epoch_and_cluster_id(id).is_none()));
+        expected.extend(saved);
         for step in steps(&mut backup) {
             apply(&mut index, 0, step);
         }
-        assert_eq!(entries(&mut index), expected, "seed {seed}");
+        assert!(
+            entries(&mut index).symmetric_difference(&expected).all(|(id, ..)| taken_over.contains(id)),
+            "seed {seed}"
+        );
+        assert!(taken_over.iter().all(|id| view.epoch_and_cluster_id(id).is_none()), "seed {seed}");
         assert!(view.status().restore.unwrap().is_finished);
+    }
+}
+
+#[test]
+fn a_restore_displaces_no_entry_at_the_cap_or_a_quota() {
+    for seed in seeds(scaled(100)) {
+        let mut generator = CommandGenerator::new(seed);
+        let mut index = random_index(&mut generator);
+        let sweep = |index: &mut Index| {
+            apply(index, 0, Command::Sweep);
+            while index.wants_sweep() {
+                apply(index, 0, Command::Sweep);
+            }
+        };
+        sweep(&mut index);
+        let before = entries(&mut index);
+        // The backup's entries are newer, so an eviction would remove the current entries first.
+        for step in steps(&mut random_index(&mut generator)) {
+            apply(&mut index, 0, step);
+        }
+        sweep(&mut index);
+        assert!(entries(&mut index).is_superset(&before), "seed {seed}");
     }
 }
 

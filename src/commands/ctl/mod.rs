@@ -111,10 +111,10 @@ enum Command {
     Sweep,
     /// Save a backup of the cluster's state to a file or to standard output
     Backup(Backup),
-    /// Replace the entries, policies and templates of the running cluster by those of a backup
+    /// Replace the policies and templates of the running cluster by those of a backup, and add its entries
     ///
-    /// The whole file is verified before anything changes. Registered engines keep their current entries. If the restore
-    /// is interrupted, the status says so, and the command can be repeated.
+    /// The whole file is verified before anything changes. The current entries stay. If the restore is interrupted, the
+    /// status says so, and the command can be repeated.
     Restore(restore::Restore),
     /// Make this node a new cluster, after a majority of the data directories was lost
     ///

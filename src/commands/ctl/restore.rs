@@ -1,4 +1,4 @@
-//! `prefixd ctl restore`: sends a backup to a node, which verifies it and replaces the state of the running cluster.
+//! `prefixd ctl restore`: sends a backup to a node, which verifies it and restores it into the running cluster.
 
 use crate::commands::ctl::Args;
 use crate::commands::restore::describe_age;
@@ -113,19 +113,18 @@ async fn show_progress(args: &Args, mut responses: Streaming<RestoreProgress>) -
 }
 
 fn to_text(plan: &RestorePlan, progress: &RestoreProgress) -> String {
-    let describe = |counts: Option<Counts>| {
-        let Counts { entries, policies, quotas, templates } = counts.unwrap_or_default();
-        format!("{entries} entries, {policies} policies, {quotas} quotas, {templates} templates")
+    let settings = |Counts { policies, quotas, templates, .. }| {
+        format!("{policies} policies, {quotas} quotas, {templates} templates")
     };
+    let backup = plan.backup.unwrap_or_default();
+    let current = plan.current.unwrap_or_default();
     let backup_age = BackupAge { age_us: plan.age_us, expired_entries: plan.expired_entries };
     let mut lines = vec![
-        format!("backup    {}", describe(plan.backup)),
-        format!("age       {}", describe_age(backup_age, plan.backup.unwrap_or_default().entries)),
-        format!("replaces  {}", describe(plan.current)),
+        format!("backup    {} entries, {}", backup.entries, settings(backup)),
+        format!("age       {}", describe_age(backup_age, backup.entries)),
+        format!("replaces  {}", settings(current)),
+        format!("keeps     the {} current entries", current.entries),
     ];
-    if plan.kept_engines > 0 {
-        lines.push(format!("keeps     the entries of {} registered engines", plan.kept_engines));
-    }
     if plan.keeps_policies {
         lines.push("keeps     the policies and quotas, because they come from a file or from Kubernetes".into());
     }
@@ -141,9 +140,9 @@ fn to_json(plan: &RestorePlan, progress: &RestoreProgress) -> Value {
         json!({"entries": entries, "policies": policies, "quotas": quotas, "templates": templates})
     };
     json!({
-        "backup": describe(plan.backup), "replaces": describe(plan.current),
+        "backup": describe(plan.backup), "current": describe(plan.current),
         "age_us": plan.age_us, "expired_entries": plan.expired_entries,
-        "kept_engines": plan.kept_engines, "keeps_policies": plan.keeps_policies,
+        "keeps_policies": plan.keeps_policies,
         "finished": progress.finished, "restored_entries": progress.restored_entries,
     })
 }

@@ -201,17 +201,15 @@ impl Restore {
         let Received { file, is_confirmed } = self.receive(upload)?;
         // The sweep proves that the cluster accepts writes, and brings this node's state and clock up to date.
         self.propose(Command::Sweep).map_err(note_unchanged)?;
-        let me = self.context.identity.get().ok_or_else(|| Status::unavailable(self.context.no_raft_reason()))?;
-        let cluster_id = me.cluster_id;
         let (header, backup) = self.verify(&file).map_err(invalid_file)?;
         self.check_cluster(&header, &backup)
             .map_err(|error| note_unchanged(Status::failed_precondition(error.to_string())))?;
-        let plan = self.plan(cluster_id, &header, &backup);
+        let plan = self.plan(&header, &backup);
         self.progress.send_modify(|progress| progress.plan = Some(plan));
         if !is_confirmed {
             return Ok("dry run".into());
         }
-        self.propose_all(cluster_id, &file, &header, &backup).map_err(|status| {
+        self.propose_all(&file, &header, &backup).map_err(|status| {
             Status::aborted(format!(
                 "the restore was interrupted: {}; run it again, unless another restore replaces it",
                 status.message()
@@ -300,35 +298,24 @@ impl Restore {
         Ok(())
     }
 
-    /// Describes what the restore would replace. Engines that have registered with this cluster keep their entries.
-    fn plan(&self, cluster_id: u128, header: &BackupHeader, backup: &BackupSummary) -> RestorePlan {
+    /// Describes the backup and the current state.
+    fn plan(&self, header: &BackupHeader, backup: &BackupSummary) -> RestorePlan {
         let view = self.view();
-        let mut kept_engines = Vec::from_iter(view.engines().into_iter().map(|listed| listed.engine.registration));
-        kept_engines.retain(|registration| registration.cluster_id == cluster_id);
-        let kept_entries = kept_engines.iter().map(|registration| view.entries_of(&registration.id)).sum();
-        let replaced_entries = view.status().totals.entries.saturating_sub(kept_entries);
         let backup_age = backup.expiry.age();
         RestorePlan {
-            current: Some(counts(replaced_entries, &view.policies(), view.templates().len())),
+            current: Some(counts(view.status().totals.entries, &view.policies(), view.templates().len())),
             backup: Some(counts(header.entries, &backup.expiry.backup_policies, backup.templates.len())),
             age_us: backup_age.age_us,
             expired_entries: backup_age.expired_entries,
-            kept_engines: kept_engines.len() as u64,
             keeps_policies: backup.expiry.kept_policies.is_some(),
         }
     }
 
     /// Proposes the content of the backup, one record at a time.
-    fn propose_all(
-        &self,
-        cluster_id: u128,
-        file: &File,
-        header: &BackupHeader,
-        backup: &BackupSummary,
-    ) -> Result<(), Status> {
+    fn propose_all(&self, file: &File, header: &BackupHeader, backup: &BackupSummary) -> Result<(), Status> {
         let id = rand::random();
         let previous = self.view().status().restore.map(|last| last.id);
-        self.propose_step(RestoreStep { id, number: 0, action: RestoreAction::Begin { previous, cluster_id } })?;
+        self.propose_step(RestoreStep { id, number: 0, action: RestoreAction::Begin { previous } })?;
         self.propose_settings(backup)?;
         let has_unexpired_entries = backup.expiry.age().expired_entries < header.entries;
         let mut number = 1;

@@ -1,11 +1,15 @@
 //! A follower that is cut off reports its true staleness, and refuses writes long before their time limit.
 
 use prefixd_harness::cluster::Cluster;
+use prefixd_harness::http::metric;
 use prefixd_harness::in_process::{lookup, update};
 use prefixd_harness::network::Network;
 use prefixd_harness::options::seeded_rng;
+use prefixd_proto::inferencecache::StreamEventsRequest;
+use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
 use std::time::Instant;
 use tonic::Code;
+use tonic::transport::Endpoint;
 
 async fn stale_ms(cluster: &Cluster, node: usize) -> u128 {
     let response = cluster.nodes[node].client().lookup_route(lookup("a")).await.unwrap();
@@ -51,4 +55,29 @@ async fn an_empty_node_without_its_peers_refuses_writes() {
         }
     };
     cluster.wait("a refusal", is_refused).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_a_quorum_stays_ready_and_asks_stubs_to_reconnect() {
+    let mut cluster = Cluster::new(3, &[]);
+    cluster.start().await;
+    let node = &cluster.nodes[0];
+    let endpoint = Endpoint::from_shared(format!("http://{}:9090", node.host)).unwrap();
+    let mut stub = InferenceCacheClient::new(endpoint.user_agent("grpc-test").unwrap().connect_lazy());
+    let request = StreamEventsRequest { tenant_id: lookup("a").tenant_id, ..Default::default() };
+    // The stream keeps the first connection open.
+    let _events = stub.stream_cache_events(request).await.unwrap();
+    cluster.nodes[1..].iter().for_each(|peer| peer.kill());
+
+    let has_reconnected = async || {
+        // Unlike the stubs, tonic doesn't repeat a call that it couldn't send after GOAWAY.
+        if stub.lookup_route(lookup("a")).await.is_err() {
+            stub.lookup_route(lookup("a")).await.unwrap();
+        }
+        assert!(node.status().await.unwrap().ready);
+        let connections = metric(node, "prefixd_grpc_connections").await;
+        if connections >= 2.0 { Ok(()) } else { Err(connections) }
+    };
+    cluster.wait("a second connection", has_reconnected).await;
+    cluster.wait_log("because this node refuses writes", 1).await;
 }

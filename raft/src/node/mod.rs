@@ -368,6 +368,11 @@ impl Node {
         self.inner.context.is_ready()
     }
 
+    /// True while this node refuses writes that another node may accept, for example because it is cut off.
+    pub fn refuses_writes(&self) -> bool {
+        self.inner.write.dispatcher.refusal().is_some()
+    }
+
     /// Explains to an operator why this node isn't ready. Returns `None` if it is ready.
     pub fn unready_reason(&self) -> Option<String> {
         self.inner.context.unready_reason()

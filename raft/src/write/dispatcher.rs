@@ -75,7 +75,7 @@ impl Dispatcher {
     }
 
     /// Returns why this node refuses writes, if it does.
-    pub(super) fn refusal(&self) -> Option<Refusal> {
+    pub(crate) fn refusal(&self) -> Option<Refusal> {
         *self.refusal.borrow()
     }
 

@@ -13,7 +13,7 @@ use tonic::Status;
 const STREAM_GRACE: Duration = Duration::from_secs(5);
 /// Time between two drains. The drain is repeated because a client may reconnect before its Service has dropped the
 /// node.
-const DRAIN_INTERVAL: Duration = Duration::from_secs(15);
+pub(super) const DRAIN_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Identifies the connections that were accepted between the same two drains.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

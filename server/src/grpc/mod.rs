@@ -229,7 +229,13 @@ pub async fn serve(
 async fn run_background_tasks(context: &GrpcContext, update_health: impl Future<Output = ()>) {
     let count_accesses = context.access_counts.run(context.node.clone(), context.ingest_ended.clone());
     let drain_while_unready = context.drains.run(context.health.readiness());
-    tokio::join!(update_health, count_accesses, drain_while_unready, context.rebalance());
+    tokio::join!(
+        update_health,
+        count_accesses,
+        drain_while_unready,
+        context.rebalance(),
+        context.reconnect_while_refusing()
+    );
 }
 
 /// Serves the connections of one runtime. tonic can send GOAWAY only on all connections of a server, so each

@@ -1,15 +1,16 @@
-//! Lets *stubs*, the clients that use the libraries of the gRPC project, find a node that has a new address. A stub
-//! resolves a host name again only when a connection ends. So some time after a peer has become ready, this node asks
-//! its clients to reconnect.
+//! Asks *stubs*, the clients that use the libraries of the gRPC project, to reconnect while this node is ready. A stub
+//! resolves a host name again, or gets another node from a load balancer, only when its connection ends. Calls and
+//! streams in progress continue.
 
 use crate::grpc::GrpcContext;
+use crate::grpc::drain::DRAIN_INTERVAL;
 use axum::http::header::{HeaderMap, USER_AGENT};
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-/// Time between two checks for newly ready peers.
+/// Time between two checks for a reason to reconnect.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Range of a random factor on `rebalance_delay`, so that the nodes close their connections at different times.
 const JITTER: Range<f64> = 1.0..1.75;
@@ -31,7 +32,7 @@ impl GrpcContext {
         }
     }
 
-    /// Closes the connections of clients after a peer has become ready, if a stub has called. Never returns.
+    /// Reconnects the stubs after a peer has become ready, so that they find its address. Never returns.
     pub(super) async fn rebalance(&self) {
         let delay = self.limits.rebalance_delay;
         sleep(delay / START_DELAY_DIVISOR).await;
@@ -44,14 +45,35 @@ impl GrpcContext {
             }
             // Wait until the cached DNS answers without the peer's address have expired.
             sleep(delay.mul_f64(rand::random_range(JITTER))).await;
-            if !self.has_stubs.swap(false, Ordering::Relaxed) {
-                continue;
-            }
-            tracing::info!("asking the clients of the gRPC port to reconnect, because another node has become ready");
-            // Apply the writes that were acknowledged early, so that a client can read them on its next connection.
-            self.drains.mark_closing();
-            self.node.flush(self.node.last_early_ack()).await;
-            self.drains.close_connections();
+            self.reconnect_stubs("another node has become ready").await;
         }
+    }
+
+    /// Reconnects the stubs at intervals while this node is ready, but refuses writes. Never returns.
+    ///
+    /// The first interval lets a load balancer drop failed peers, to which it would otherwise send this node's lookups.
+    pub(super) async fn reconnect_while_refusing(&self) {
+        let mut since = Instant::now();
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if !self.node.is_ready() || !self.node.refuses_writes() {
+                since = Instant::now();
+            } else if since.elapsed() >= DRAIN_INTERVAL {
+                self.reconnect_stubs("this node refuses writes").await;
+                since = Instant::now();
+            }
+        }
+    }
+
+    /// Sends GOAWAY on all connections, if a stub has called since the last time.
+    async fn reconnect_stubs(&self, reason: &str) {
+        if !self.has_stubs.swap(false, Ordering::Relaxed) {
+            return;
+        }
+        tracing::info!("asking the clients of the gRPC port to reconnect, because {reason}");
+        // Apply the writes that were acknowledged early, so that a client can read them on its next connection.
+        self.drains.mark_closing();
+        self.node.flush(self.node.last_early_ack()).await;
+        self.drains.close_connections();
     }
 }

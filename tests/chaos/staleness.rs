@@ -1,6 +1,7 @@
 //! A follower that is cut off reports its true staleness, and refuses writes long before their time limit.
 
 use prefixd_harness::cluster::Cluster;
+use prefixd_harness::command_line::ctl;
 use prefixd_harness::http::metric;
 use prefixd_harness::in_process::{lookup, update};
 use prefixd_harness::network::Network;
@@ -80,4 +81,25 @@ async fn a_node_without_a_quorum_stays_ready_and_asks_stubs_to_reconnect() {
     };
     cluster.wait("a second connection", has_reconnected).await;
     cluster.wait_log("because this node refuses writes", 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_of_a_stale_node_warns_of_its_age() {
+    let mut cluster = Cluster::new(3, &[]);
+    cluster.start().await;
+    let warning = async |cluster: &Cluster| {
+        let output = ctl(cluster, 0, &["backup", "--force", cluster.root().join("backup").to_str().unwrap()]).await;
+        assert!(output.succeeded, "{}", output.text());
+        output.stderr
+    };
+    assert_eq!(warning(&cluster).await, "");
+
+    cluster.nodes[1..].iter().for_each(|peer| peer.kill());
+    cluster.wait_status(0, "being stale", |status| status.stale_ms() >= 5_000).await;
+    assert!(warning(&cluster).await.contains("n0 is stale, so this backup is up to"));
+
+    cluster.nodes[0].stop_cleanly().await;
+    cluster.nodes[0].start();
+    cluster.wait_voter(0).await;
+    assert!(warning(&cluster).await.contains("of unknown age"));
 }

@@ -16,7 +16,7 @@ const SLOW_WRITE: Duration = Duration::from_millis(200);
 /// A disk is stalled if a log write has been pending for this long.
 const STALLED_WRITE: Duration = Duration::from_secs(1);
 /// A member is behind if its index is at least this stale.
-const BEHIND_MS: u64 = 5_000;
+pub const BEHIND_MS: u64 = 5_000;
 /// The fix of a finding that has no advice beyond its problem. Protobuf and JSON both carry it as an empty string.
 pub(crate) const NO_FIX: &str = "";
 

@@ -8,9 +8,12 @@ use crate::print;
 use anyhow::{Context, Result, anyhow, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
 use prefixd_proto::admin::admin_client::AdminClient;
-use prefixd_proto::admin::{BackupPart, BackupRequest};
+use prefixd_proto::admin::{BackupPart, BackupRequest, StatusRequest};
 use prefixd_proto::call_failure::{ServerPort, describe_error};
+use prefixd_raft::UNKNOWN_STALE_MS;
 use prefixd_raft::backup::{self, Contents};
+use prefixd_server::advice::findings::BEHIND_MS;
+use prefixd_server::time_format::duration;
 use prefixd_storage::atomic_file::sync_dir;
 use std::fs::File;
 use std::io::{self, BufRead, Cursor, IsTerminal, Read, Write};
@@ -50,7 +53,8 @@ impl Backup {
 }
 
 /// Saves the backup and prints a summary.
-pub(super) async fn run(args: &Args, backup: &Backup, node: AdminClient<Channel>) -> Result<ExitCode> {
+pub(super) async fn run(args: &Args, backup: &Backup, mut node: AdminClient<Channel>) -> Result<ExitCode> {
+    warn_if_stale(args, &mut node).await?;
     if backup.is_stdout() {
         return write_to_stdout(args, node).await;
     }
@@ -72,6 +76,19 @@ pub(super) async fn run(args: &Args, backup: &Backup, node: AdminClient<Channel>
             Err(error)
         }
     }
+}
+
+/// Warns if the node may lack recent changes. The backup is still taken, because no other node may be left.
+async fn warn_if_stale(args: &Args, node: &mut AdminClient<Channel>) -> Result<()> {
+    let status = node.status(args.request(StatusRequest {})).await?.into_inner();
+    let age = match status.stale_ms() {
+        ..BEHIND_MS => return Ok(()),
+        UNKNOWN_STALE_MS.. => "of unknown age".to_owned(),
+        stale_ms => format!("up to {} old", duration(stale_ms * 1_000)),
+    };
+    let name = status.node_name;
+    writeln!(io::stderr(), "warning: {name} is stale, so this backup is {age}; back up the leader if there is one")?;
+    Ok(())
 }
 
 /// Opens and locks the partial file. Only its owner may read it: it contains the ids and hashes of all tenants.

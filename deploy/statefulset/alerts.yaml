@@ -226,8 +226,8 @@ groups:
         expr: max by (namespace, job, pod) (prefixd_findings{code="data_moved_aside"}) > 0
         labels: { severity: warning }
         annotations:
-          summary: prefixd node {{ $labels.pod }} found its data directory damaged
-          description: It moved the files aside and started with an empty index, without its policies and templates.
+          summary: prefixd node {{ $labels.pod }} moved damaged or outdated files aside
+          description: It started with an empty disk. Without peers, it has lost its policies and templates.
           runbook: deploy/statefulset/README.md#disk-failed
   - name: prefixd-node
     rules:

@@ -168,3 +168,11 @@ pub struct NodeConfig {
     /// True for a single node that routes requests. It starts and stays ready even if its disk can't be used.
     pub standalone: bool,
 }
+
+impl NodeConfig {
+    /// True if this node, with an empty data directory, would join its peers, and never create a cluster beside theirs.
+    pub(crate) fn can_rejoin(&self) -> bool {
+        let has_other_peers = self.peers.iter().any(|peer| peer.name != self.node_name);
+        has_other_peers && self.bootstrap != BootstrapMode::Solo
+    }
+}

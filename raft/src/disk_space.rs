@@ -5,7 +5,6 @@
 //! Unlike such a *log failure*, a *failed disk* is permanent: the node runs without it until the process ends.
 
 use crate::node_status::DiskCondition;
-use prefixd_storage::RejoinHelp;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
 use tokio::sync::watch;
@@ -129,13 +128,16 @@ impl DiskSpace {
         self.recovered_failures.load(SeqCst)
     }
 
-    /// Marks the disk as failed until the process ends. Only the first call has an effect, and logs the problem.
+    /// Calls [`Self::set_unusable`] with the advice to restart the node.
     pub(crate) fn set_failed(&self, why: &str) {
-        let problem = format!(
-            "the index can't be stored ({}), so writes are rejected and this node's index becomes stale: \
-             check the data directory and its disk, and then restart this node",
-            RejoinHelp::strip(why)
-        );
+        self.set_unusable(format!(
+            "the index can't be stored ({why}), so writes are rejected and this node's index becomes stale: \
+             check the data directory and its disk, and then restart this node"
+        ));
+    }
+
+    /// Marks the disk as failed until the node stops. Only the first call has an effect, and logs the problem.
+    pub(crate) fn set_unusable(&self, problem: String) {
         if self.permanent_problem.set(problem.clone()).is_ok() {
             tracing::error!("{problem}");
         }

@@ -20,8 +20,11 @@ pub const NAME_LOOKUPS_SLOW: Code = Code::new("name_lookups_slow", "Name lookups
 /// A node in `--peers` has another cluster id.
 pub const SPLIT_CLUSTER: Code = Code::new("split_cluster", "The nodes belong to different clusters");
 
-/// The data directory contains damaged files that were moved aside.
-pub const DATA_MOVED_ASIDE: Code = Code::new("data_moved_aside", "The data directory was damaged");
+/// The data directory contains damaged or outdated files that were moved aside.
+pub const DATA_MOVED_ASIDE: Code = Code::new("data_moved_aside", "Files of a node were moved aside");
+
+/// A node in `--members` is not a voter.
+pub const MEMBER_MISSING: Code = Code::new("member_missing", "A listed member is not a voter");
 
 /// Most lookups on a node fail or time out.
 pub const LOOKUPS_FAILING: Code = Code::new("lookups_failing", "Lookups fail");

@@ -5,7 +5,7 @@
 //!
 //! - `node`: the public [`Node`], its start, stop and background tasks, and the services of the node port
 //! - `health`: readiness and status
-//! - `disk`: full and stalled disks
+//! - `disk`: full, stalled and damaged disks
 //! - `recovery`: backups, and a new cluster from a surviving disk
 //! - `write`: batching, routing to the leader, proposing
 //! - `membership`: bootstrap, joining, removal and changes by operators
@@ -16,6 +16,7 @@
 //! - `transport`: channels to peers
 //! - `entry_codec`: the encoding of log entries
 
+mod cluster_id;
 mod config;
 mod consensus;
 mod context;
@@ -39,7 +40,7 @@ mod types;
 mod write;
 
 pub use config::{BootstrapMode, DefaultAck, Limits, NodeConfig, Peer, Timing};
-pub use context::fatal_error::{DiskRejected, FatalError};
+pub use context::fatal_error::FatalError;
 pub use context::staleness::UNKNOWN_STALE_MS;
 pub use entry_codec::{FEATURE_MAX, decode_command, encode_command};
 pub use member::Member;

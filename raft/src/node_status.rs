@@ -137,8 +137,6 @@ pub struct NodeStatus {
     pub log_reopenings: u64,
     /// Invalid snapshots set aside since the start.
     pub snapshots_set_aside: u64,
-    /// Snapshots fetched from a peer because no local one was valid, since the start.
-    pub snapshots_fetched: u64,
     /// Sweeps applied since the start.
     pub sweeps: u64,
     /// True if this node's digest at the last audit is not that of a majority of the members.

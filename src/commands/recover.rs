@@ -29,8 +29,8 @@ Without --yes, the command only prints what the data directory contains and what
 directories survive, recover the directory with the highest term, and among equal terms the highest last index. Data \
 that exists only in other directories is lost.
 
-Afterwards, empty the data directories of the other nodes and start them with --bootstrap=never to join the new \
-cluster. The new cluster rejects nodes that still have data of the old cluster.";
+A recovery is final. Once the recovered node runs, all other nodes of the old cluster move their files aside and join \
+the new cluster, even if they have newer data.";
 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
@@ -64,7 +64,7 @@ pub struct Args {
     /// Create the new cluster; without this flag, nothing is changed
     #[arg(long)]
     yes: bool,
-    /// Create the new cluster even if the old cluster still has a quorum, which results in two clusters
+    /// Create the new cluster even if the old cluster still has a quorum, which the new cluster then replaces
     #[arg(long, requires = "yes")]
     beside_a_living_cluster: bool,
     /// Print JSON
@@ -113,8 +113,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     if !confirmed {
         bail!("nothing was changed; run this again with --yes to recover this disk");
     }
-    let cluster_id = rand::random_range(1..=u128::MAX);
-    let recovered = spawn_blocking(move || disk.recover(cluster_id)).await??;
+    let recovered = spawn_blocking(move || disk.recover()).await??;
     if args.json {
         print::line(&print::pretty_json(&json!({
             "node_name": summary.node_name, "node_id": format!("{:016x}", summary.node_id),
@@ -129,7 +128,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     print::line(&format!(
         "\nrecovered: cluster {:032x} with one member, {name}; {} entries, digest {:032x}\n\
          next: start this node: prefixd serve --node-name={name} --data-dir={dir} --bootstrap=never --peers=…\n\
-         then: start each other node with an EMPTY data directory: prefixd serve --bootstrap=never --peers=…\n\
+         then: start each other node with its old or an empty data directory, and with {name} in --peers.\n\
          \x20     It joins by itself if --peers of {name} names it; otherwise run: prefixd ctl member add NAME HOST:PORT",
         recovered.cluster_id, recovered.entries, recovered.digest
     ));

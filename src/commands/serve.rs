@@ -3,7 +3,7 @@
 
 use crate::error::usage;
 use crate::print;
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::{ArgMatches, Command};
 use prefixd_net::error_chain;
 use prefixd_routing_service::settings::{RouterSettings, SETTINGS as ROUTER_SETTINGS};
@@ -11,13 +11,11 @@ use prefixd_server::config::{Config, LogFormat, ServeArgs};
 use prefixd_server::startup::host::StartExtension;
 use prefixd_server::startup::listeners::BoundAddrs;
 use prefixd_server::startup::local_models;
-use prefixd_server::startup::process::{Ended, serve};
+use prefixd_server::startup::process::serve;
 use prefixd_server::startup::reload::catch_hangups;
 use prefixd_server::startup::run::{CLOSE_TIMEOUT, open_config};
 use prefixd_server::startup::telemetry::Telemetry;
-use std::io;
 use std::net::IpAddr;
-use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 
 /// The description in `--help`.
@@ -84,18 +82,9 @@ pub(super) async fn run(Args(args): Args) -> Result<ExitCode> {
     let spans_sent = tokio::task::spawn_blocking(move || telemetry.stop());
     _ = tokio::time::timeout(CLOSE_TIMEOUT, spans_sent).await;
     match ended {
-        Ok(Ended::Stopped) => Ok(ExitCode::SUCCESS),
-        Ok(Ended::MustRejoin) => Err(restart_process()).context("the node could not restart itself"),
+        Ok(()) => Ok(ExitCode::SUCCESS),
         Err(_) => Ok(ExitCode::FAILURE),
     }
-}
-
-/// Replaces this process by a new one with the same arguments. Returns only if that fails.
-fn restart_process() -> io::Error {
-    prefixd_net::log_writer::flush_standard_streams();
-    let mut arguments = std::env::args_os();
-    let name = arguments.next().unwrap_or_default();
-    std::process::Command::new("/proc/self/exe").arg0(name).args(arguments).exec()
 }
 
 /// Prints a valid configuration, and the warnings with which a node would start.

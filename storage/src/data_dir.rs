@@ -24,14 +24,13 @@ use crate::atomic_file::{parent, remove_durably, sync_dir};
 use crate::failure::{FailureKind, kind_of};
 use crate::identity::{Identity, IdentityError, Promise};
 use crate::log::{LogOptions, OpenError, RedbLog, STORE_FILE_NAME, WITNESS_FILE_NAME, is_unused_witness};
-use crate::refused_dir::RejoinHelp;
 
 mod damaged;
 mod restoring;
 mod space;
 mod watch;
 
-pub use damaged::{count_damaged_dirs, move_damaged_files};
+pub use damaged::{count_damaged_dirs, move_damaged_files, next_damaged_dir};
 pub use space::{disk_free_bytes, stored_bytes};
 pub use watch::DataDirWatch;
 
@@ -51,6 +50,11 @@ const NODE_FILE_NAMES: [&str; 6] = [
     PEER_DISKS_FILE_NAME,
     IDENTITY_FILE_NAME,
 ];
+
+/// Path of the file with the identity of a node.
+pub fn identity_path(data_dir: &Path) -> PathBuf {
+    data_dir.join(IDENTITY_FILE_NAME)
+}
 
 /// Path of the file with what a node knows of its peers' disks.
 pub fn peer_disks_path(data_dir: &Path) -> PathBuf {
@@ -104,7 +108,7 @@ pub enum DataDirError {
         path: PathBuf,
     },
     /// Some files of a node are missing.
-    #[error("{}: {missing} is missing, but {present} exists. {}", path.display(), RejoinHelp(path))]
+    #[error("{}: {missing} is missing, but {present} exists", path.display())]
     Incomplete {
         /// Path of the directory.
         path: PathBuf,
@@ -170,8 +174,11 @@ pub enum DirProblem {
     #[error("this is a file; --data-dir must be an empty or new directory")]
     NotADirectory,
     /// [`move_damaged_files`] has no unused subdirectory left.
-    #[error("damaged files were moved aside too often, so the directories damaged-* must be removed first")]
+    #[error("files were moved aside too often; replace the disk, or delete the directories damaged-*")]
     TooManyDamagedDirs,
+    /// [`move_damaged_files`] would leave too little space for the files that replace the moved files.
+    #[error("there is no space for new files beside the old ones; free disk space, or replace the disk")]
+    NoSpaceForNewFiles,
 }
 
 impl DataDirError {
@@ -270,7 +277,7 @@ impl DataDir {
 
     /// Returns the path of the identity.
     pub fn identity_path(&self) -> PathBuf {
-        self.path.join(IDENTITY_FILE_NAME)
+        identity_path(&self.path)
     }
 
     /// Returns the path of the promise.
@@ -315,10 +322,10 @@ impl DataDir {
     /// # Errors
     /// The identity or the log is missing or damaged, or can't be read or written.
     pub fn load(&self, options_for: impl FnOnce(u128) -> LogOptions) -> Result<(Identity, RedbLog), DataDirError> {
-        let identity = self.read_identity()?;
-        let identity = Identity { incarnation: identity.incarnation + 1, ..identity };
+        // The log is opened first, so that a directory with an unusable log keeps its identity file.
+        let (mut identity, log) = self.inspect(options_for)?;
+        identity.incarnation += 1;
         identity.write(&self.identity_path())?;
-        let log = RedbLog::open(&self.path, options_for(identity.store_uuid))?;
         Ok((identity, log))
     }
 

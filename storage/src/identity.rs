@@ -8,10 +8,9 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::atomic_file::{parent, read_synced, remove_durably, write_atomically};
+use crate::atomic_file::{read_synced, remove_durably, write_atomically};
 use crate::codec::{self, CodecError, Magic};
 use crate::log::LogPos;
-use crate::refused_dir::RejoinHelp;
 
 const IDENTITY_MAGIC: Magic = *b"PFID";
 const PROMISE_MAGIC: Magic = *b"PFPR";
@@ -89,7 +88,7 @@ pub enum IdentityError {
         source: io::Error,
     },
     /// The content of the file is damaged, of a later release, or too large to be read back.
-    #[error("{}: {source}. {}", path.display(), remedy(path, source))]
+    #[error("{}: {source}{}", path.display(), remedy(source))]
     Unreadable {
         /// Path of the file.
         path: PathBuf,
@@ -127,12 +126,10 @@ pub enum IdentityError {
 }
 
 /// Returns what an operator can do about an unreadable file.
-fn remedy(path: &Path, error: &CodecError) -> String {
+fn remedy(error: &CodecError) -> &'static str {
     match error {
-        CodecError::UnsupportedVersion { .. } => {
-            "Start this node with the release that wrote the file, or a later one".into()
-        }
-        _ => RejoinHelp(parent(path)).to_string(),
+        CodecError::UnsupportedVersion { .. } => ". Start this node with the release that wrote the file",
+        _ => "",
     }
 }
 

@@ -15,7 +15,6 @@ pub mod data_dir;
 pub mod failure;
 pub mod identity;
 pub mod log;
-pub mod refused_dir;
 pub mod snapshot;
 
 #[cfg(test)]
@@ -26,8 +25,8 @@ mod small_disk;
 pub use backup::{BackupEnd, BackupError, BackupHeader, BackupReader, BackupWriter};
 pub use codec::CodecError;
 pub use data_dir::{
-    DataDir, DataDirError, DataDirWatch, DirProblem, Presence, count_damaged_dirs, disk_free_bytes, move_damaged_files,
-    peer_disks_path, stored_bytes,
+    DataDir, DataDirError, DataDirWatch, DirProblem, Presence, count_damaged_dirs, disk_free_bytes, identity_path,
+    move_damaged_files, next_damaged_dir, peer_disks_path, stored_bytes,
 };
 pub use failure::{FailureKind, StorageFailure};
 pub use identity::{Identity, IdentityError, PeerDisk, PeerDisks, Promise, PromisedMember};
@@ -35,5 +34,4 @@ pub use log::{
     FaultHook, LogError, LogFile, LogOptions, LogPos, LogRecord, LogState, LogStats, LogStore, OnDurable, OpenError,
     RedbLog, Vote,
 };
-pub use refused_dir::{RejoinHelp, move_aside};
 pub use snapshot::{Generation, SetAsideGeneration, SnapshotError, SnapshotManifest, SnapshotStore, SnapshotWriter};

@@ -1,12 +1,13 @@
 //! Log and snapshot files of a stopped node are truncated or changed. The node comes back with everything it had, or
-//! with help of its peers, or refuses to start with a message that says what to run. Nothing is lost silently.
+//! rejoins empty if its peers have a quorum, or keeps its files and says what to do. Nothing is lost silently.
 
-use prefixd_harness::cluster::{Cluster, Node, is_voter};
+use prefixd_harness::cluster::{Cluster, Node};
+use prefixd_harness::command_line::{ctl, ctl_ok};
 use prefixd_harness::durations::Durations;
-use prefixd_harness::http::metric;
 use prefixd_harness::options::{rounds, seeded_rng, sized};
 use prefixd_harness::producer::{Producer, block_hash};
 use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
+use prefixd_storage::count_damaged_dirs;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use std::collections::BTreeMap;
@@ -63,37 +64,20 @@ fn corrupt_random_file(node: &Node, rng: &mut StdRng) -> String {
     format!("{name} of {length} bytes changed at {offsets:?}")
 }
 
-/// Starts a node with a corrupt file and classifies what it does. One that refuses is started again on an empty disk.
+/// Starts a node with a corrupt file and classifies what it does. Deletes the files that it moves aside.
 async fn start_corrupt_node(cluster: &mut Cluster, i: usize, corruption: &str) -> &'static str {
     fs::remove_file(cluster.nodes[i].log_path()).unwrap();
     cluster.nodes[i].start();
-    let attempt = async || {
-        let node = &cluster.nodes[i];
-        if let Some(status) = node.exit_status() {
-            let log = node.log();
-            let says_what_to_do = log.contains("must rejoin as a new member") && log.contains("--bootstrap=never");
-            assert!(!status.success() && says_what_to_do, "{corruption}: ended with {status}:\n{log}");
-            return Ok("refused, and rejoined with an empty disk");
-        }
-        match node.status().await {
-            Some(status) if status.ready && node.log().contains("set aside") => Ok("snapshot set aside"),
-            Some(status) if status.ready => Ok("repaired or unaffected"),
-            status => Err(format!("{corruption}: {status:?}")),
-        }
-    };
-    let outcome = cluster.wait("the node to be ready or to refuse", attempt).await;
+    cluster.wait_status(i, corruption, |status| status.ready).await;
     let log = cluster.nodes[i].log();
     // The storage libraries may panic on such a file, if the node turns that into an error.
     let is_handled = log.contains("panicked over it") || log.contains("set aside");
     assert!(!log.contains("panicked at") || is_handled, "{corruption}:\n{log}");
     File::options().write(true).open(cluster.nodes[i].log_path()).unwrap().set_len(0).unwrap();
-    if !cluster.nodes[i].is_running() {
-        cluster.nodes[i].delete_data();
-        cluster.nodes[i].flags.push("--bootstrap=never".into());
-        cluster.nodes[i].start();
-        cluster.nodes[i].flags.pop();
+    if fs::remove_dir_all(cluster.nodes[i].data_dir.join("damaged-1")).is_ok() {
+        return "rejoined with an empty disk";
     }
-    outcome
+    if log.contains("set aside") { "snapshot set aside" } else { "repaired or unaffected" }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -141,13 +125,12 @@ fn corrupt_all_snapshots(data_dir: &Path) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fetches_a_snapshot_from_a_peer_when_its_own_are_corrupt() {
+async fn rejoins_when_all_its_snapshots_are_corrupt() {
     let mut cluster = Cluster::new(NODES as u32, &["--snapshot-log-entries=60", "--keep-log-entries=10"]);
     cluster.start().await;
     // Unchecked, since the node may show a purged log without its snapshot for a moment.
     let traffic = Traffic::start_unchecked(&cluster);
     let (mut until_ready, total) = (Durations::default(), rounds(1, 10));
-    let fetched = "prefixd_storage_snapshots_fetched_total";
     for round in 0..total {
         traffic.wait_acknowledged(&[0, 1, 2], 10, &cluster).await;
         let target = (cluster.leader().await + 1 + round as usize % 2) % NODES;
@@ -159,25 +142,13 @@ async fn fetches_a_snapshot_from_a_peer_when_its_own_are_corrupt() {
         assert_eq!(corrupt_all_snapshots(&cluster.nodes[target].data_dir), 2);
         let started = Instant::now();
         cluster.nodes[target].start();
-        let after = cluster.wait_status(target, "being ready", |status| status.ready).await;
+        let after = cluster.wait_rejoined(target, before.node_id).await;
         until_ready.push(started.elapsed());
-        assert!(is_voter(&after), "{after:?}");
-        assert_eq!((after.node_id, &after.cluster_id), (before.node_id, &before.cluster_id), "the disk kept its ids");
-        assert!(after.term >= before.term, "the term decreased from {} to {}", before.term, after.term);
-        let node = &cluster.nodes[target];
-        assert_eq!(metric(node, "prefixd_storage_snapshots_set_aside_total").await, 2.0);
-        assert_eq!(metric(node, fetched).await, 1.0);
+        assert_eq!(after.cluster_id, before.cluster_id);
+        fs::remove_dir_all(cluster.nodes[target].data_dir.join("damaged-1")).unwrap();
         traffic.node_up(target);
     }
     traffic.wait_acknowledged(&[0, 1, 2], 10, &cluster).await;
-    // A node with a good snapshot fetches none.
-    let target = (cluster.leader().await + 1) % NODES;
-    traffic.node_down(target);
-    cluster.nodes[target].kill();
-    cluster.nodes[target].start();
-    cluster.wait_voter(target).await;
-    assert_eq!(metric(&cluster.nodes[target], fetched).await, 0.0);
-    traffic.node_up(target);
     println!(
         "CHAOS 4 | all snapshots of a follower corrupt, its log purged | {total} rounds | from its start to ready {} \
          | {}",
@@ -197,35 +168,65 @@ fn corrupt_log_record(data_dir: &Path, content: &[u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_error_for_a_corrupt_log_names_the_commands_that_repair_the_node() {
+async fn a_damaged_node_rejoins_three_times_without_an_operator() {
     let mut cluster = Cluster::new(NODES as u32, &[]);
-    cluster.start().await;
+    let mut node_id = cluster.start().await[2].node_id;
     let producer = Producer::new(0);
-    let leader = cluster.leader().await;
-    producer.report_all(&cluster, leader, 0..20).await;
+    producer.report_all(&cluster, 2, 0..20).await;
+    let dir = cluster.nodes[2].data_dir.clone();
+    let damages: [&dyn Fn(); 3] = [
+        &|| corrupt_log_record(&dir, &block_hash(0, 7, 0)),
+        &|| fs::write(dir.join("identity"), "garbage").unwrap(),
+        &|| fs::remove_file(dir.join("log.mark")).unwrap(),
+    ];
+    for damage in damages {
+        cluster.nodes[2].kill();
+        damage();
+        cluster.nodes[2].start();
+        node_id = cluster.wait_rejoined(2, node_id).await.node_id;
+    }
+    cluster.wait_status(2, "a finding", |s| s.findings.iter().any(|finding| finding.code == "data_moved_aside")).await;
+
+    cluster.nodes[2].kill();
+    fs::remove_file(dir.join("log.mark")).unwrap();
+    cluster.nodes[2].start();
+    cluster.wait_status(2, "the advice", |status| status.unready_reason.contains("delete the directories")).await;
+    fs::remove_dir_all(dir.join("damaged-1")).unwrap();
+    cluster.wait_rejoined(2, node_id).await;
     cluster.assert_digests_equal().await;
-    let target = (leader + 1) % NODES;
-    let old = cluster.nodes[target].status().await.unwrap();
-    cluster.nodes[target].kill();
-    // A record in the middle of the log.
-    corrupt_log_record(&cluster.nodes[target].data_dir, &block_hash(0, 7, 0));
-    cluster.nodes[target].start();
-    cluster.nodes[target].wait_failure().await;
-    let log = cluster.nodes[target].log();
-    let error = log.lines().rfind(|line| line.contains("must rejoin as a new member")).expect("an error message");
-    println!("{error}");
-    // Runs the quoted command, and starts the node with the quoted flag.
-    let parts: Vec<&str> = error.split('`').collect();
-    let status = std::process::Command::new("sh").args(["-c", parts[1]]).status().unwrap();
-    assert!(status.success(), "{}", parts[1]);
-    let flag = parts[2].split_whitespace().find(|word| word.starts_with("--")).expect("a flag");
-    cluster.nodes[target].flags.push(flag.trim_end_matches([':', '.', ',']).to_owned());
-    cluster.nodes[target].start();
-    let rejoined = |s: &prefixd_proto::admin::StatusResponse| s.ready && is_voter(s) && s.members.len() == NODES;
-    let new = cluster.wait_status(target, "being a voter among three members", rejoined).await;
-    assert_ne!(new.node_id, old.node_id, "an empty disk gets a new id");
-    assert_eq!(new.cluster_id, old.cluster_id);
-    cluster.assert_digests_equal().await;
-    assert!(producer.assert_all_found(&cluster).await > 0);
+    assert!(producer.assert_all_found(&cluster).await >= 20);
+    cluster.assert_no_panic();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damaged_nodes_without_a_quorum_keep_their_files_until_a_recovery() {
+    let mut cluster = Cluster::new(NODES as u32, &[]);
+    let before = cluster.start().await;
+    let producer = Producer::new(0);
+    producer.report_all(&cluster, 0, 0..20).await;
+    for node in &cluster.nodes[1..] {
+        node.kill();
+        fs::write(node.data_dir.join("log.redb"), "garbage").unwrap();
+    }
+    let contents = |node: &Node| Vec::from_iter(files(&node.data_dir).iter().map(|path| fs::read(path).unwrap()));
+    let damaged = contents(&cluster.nodes[1]);
+    for i in 1..NODES {
+        cluster.nodes[i].start();
+        cluster.wait_status(i, "the advice", |status| status.unready_reason.contains("ctl recover --yes")).await;
+    }
+    let names_recovery = async || {
+        let shown = ctl(&cluster, 0, &["status"]).await.stdout;
+        if shown.contains("has a damaged") && shown.contains("ctl recover --yes") { Ok(()) } else { Err(shown) }
+    };
+    cluster.wait("the advice of the intact node", names_recovery).await;
+    ctl(&cluster, 1, &["recover", "--yes"]).await.assert_refused(&["a node whose disk has survived"]);
+    assert_eq!(count_damaged_dirs(&cluster.nodes[1].data_dir), 0);
+    assert!(contents(&cluster.nodes[1]) == damaged);
+
+    ctl_ok(&cluster, 0, &["recover", "--yes"]).await;
+    for i in [1, 2] {
+        cluster.wait_rejoined(i, before[i].node_id).await;
+    }
+    assert!(producer.assert_all_found(&cluster).await >= 20);
     cluster.assert_no_panic();
 }

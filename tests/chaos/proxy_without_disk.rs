@@ -128,7 +128,7 @@ async fn directories_of_others_are_left_alone() {
     fs::write(dir.join("identity"), GARBAGE).unwrap();
     let disks = (1..=3).map(|node_id| PeerDisk { node_id, ..PeerDisk::default() }).collect();
     PeerDisks { cluster_id: 1, disks }.write(&peer_disks_path(&dir)).unwrap();
-    assert_refused("must rejoin").await;
+    assert_refused("no --peers through which it could rejoin").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,8 +1,8 @@
-//! `prefixd recover` after a quorum was lost for good: one disk becomes a new cluster, empty nodes join it, and disks
-//! of the old cluster can't. With mutual TLS, the command reaches the other members only with a certificate.
+//! `prefixd recover` after a quorum was lost for good: one disk becomes a new cluster, which empty nodes and the nodes
+//! of the old cluster join. With mutual TLS, the command reaches the other members only with a certificate.
 
 use prefixd_harness::cluster::{Cluster, hex};
-use prefixd_harness::command_line::{Output, prefixd};
+use prefixd_harness::command_line::{Output, ctl_ok, prefixd};
 use prefixd_harness::producer::Producer;
 use prefixd_proto::admin::StatusResponse;
 use std::time::Instant;
@@ -15,12 +15,10 @@ async fn recover(cluster: &Cluster, flags: &[&str]) -> Output {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn recovers_a_lost_quorum_and_rejects_old_disks() {
-    let three = vec![0, 1, 2];
-    let lists = [three.clone(), three.clone(), three, vec![0, 1, 2, 3]];
-    let mut cluster = Cluster::with_peer_lists(&lists, &[]);
-    cluster.nodes[..3].iter_mut().for_each(|node| node.start());
-    let old_id = hex(&cluster.wait_ready().await[0].cluster_id);
+async fn recovers_a_lost_quorum_and_admits_the_other_nodes() {
+    let mut cluster = Cluster::new(3, &[]);
+    let before = cluster.start().await;
+    let old_id = hex(&before[0].cluster_id);
     let producer = Producer::new(0);
     producer.report_all(&cluster, 0, 0..40).await;
     cluster.assert_digests_equal().await;
@@ -72,30 +70,11 @@ async fn recovers_a_lost_quorum_and_rejects_old_disks() {
     assert!(producer.assert_all_found(&cluster).await >= 40);
     producer.report_all(&cluster, 0, 40..60).await;
 
-    // The old disk can't join, and its node says what to do.
-    cluster.nodes[2].start();
-    let names_clusters = |s: &StatusResponse| {
-        let reason = &s.unready_reason;
-        !s.ready && reason.contains(&old_id) && reason.contains(&format!("n0 belongs to {new_id}"))
-    };
-    let rejected = cluster.wait_status(2, "both cluster ids", names_clusters).await;
-    assert_eq!(hex(&rejected.cluster_id), old_id);
-    assert!(rejected.unready_reason.contains("start it empty with --bootstrap=never"), "{rejected:?}");
-    // An empty node that sees two clusters joins neither, and names both.
-    cluster.nodes[3].start();
-    cluster.nodes[3].wait_failure().await;
-    let log = cluster.nodes[3].log();
-    assert!(log.contains(&format!("{new_id} at n0")) && log.contains(&format!("{old_id} at n2")), "{log}");
-    assert!(log.contains("remove the nodes of the wrong cluster from --peers"), "{log}");
-
-    // Empty nodes join.
-    cluster.nodes[2].kill();
-    cluster.nodes[2].delete_data();
-    for i in [1, 2] {
-        cluster.nodes[i].flags.push("--bootstrap=never".into());
+    for i in [2, 1] {
         cluster.nodes[i].start();
-        cluster.wait_voter(i).await;
+        cluster.wait_rejoined(i, before[i].node_id).await;
     }
+    assert!(cluster.nodes[2].data_dir.join("damaged-1/log.redb").exists());
     producer.report_all(&cluster, 1, 60..80).await;
     let statuses = cluster.wait_ready().await;
     let voters = |status: &StatusResponse| status.members.iter().filter(|member| member.voter).count();
@@ -104,7 +83,7 @@ async fn recovers_a_lost_quorum_and_rejects_old_disks() {
     assert!(producer.assert_all_found(&cluster).await >= 80);
     cluster.assert_no_panic();
     println!(
-        "CHAOS recover | two of three disks lost, the third recovered, two empty nodes joined | {} chains found",
+        "CHAOS recover | two of three disks lost, the third recovered, both nodes joined | {} chains found",
         producer.known_chains()
     );
 }
@@ -128,5 +107,30 @@ async fn reaches_members_with_mutual_tls_by_a_certificate() {
     recover(&cluster, &lost).await.assert_refused(&["run this again with --yes"]);
     let recovered = recover(&cluster, &[&lost[..], &["--yes"]].concat()).await;
     assert!(recovered.succeeded && recovered.stdout.contains("recovered: cluster"), "{}", recovered.text());
+    cluster.assert_no_panic();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quorum_of_returned_disks_gives_way_to_the_recovered_node() {
+    let mut cluster = Cluster::new(3, &[]);
+    let before = cluster.start().await;
+    for node in &cluster.nodes[1..] {
+        node.kill();
+    }
+    ctl_ok(&cluster, 0, &["recover", "--yes", "--lost=n1,n2"]).await;
+    let producer = Producer::new(0);
+    producer.report_all(&cluster, 0, 0..10).await;
+
+    // The old cluster works again while the recovered node is down.
+    cluster.nodes[0].kill();
+    cluster.nodes[1].start();
+    cluster.nodes[2].start();
+    cluster.leader().await;
+    cluster.nodes[0].start();
+    for i in [1, 2] {
+        assert_ne!(cluster.wait_rejoined(i, before[i].node_id).await.cluster_id, before[i].cluster_id);
+    }
+    cluster.assert_digests_equal().await;
+    assert!(producer.assert_all_found(&cluster).await >= 10);
     cluster.assert_no_panic();
 }

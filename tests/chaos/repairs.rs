@@ -153,9 +153,9 @@ async fn a_restore_refuses_bad_files_and_says_what_has_expired() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_survivor_is_recovered_despite_a_kill_and_refuses_the_lost_disks() {
+async fn a_survivor_is_recovered_despite_a_kill_and_a_lost_disk_joins_after_two_recoveries() {
     let mut cluster = Cluster::new(3, &[]);
-    let old_id = cluster.start().await[0].cluster_id.clone();
+    let old_id = cluster.start().await[2].node_id;
     let producer = Producer::new(0);
     producer.report_all(&cluster, 0, 0..10).await;
     ctl(&cluster, 0, &["recover", "--yes"]).await.assert_refused(&["has a quorum"]);
@@ -194,10 +194,8 @@ async fn a_survivor_is_recovered_despite_a_kill_and_refuses_the_lost_disks() {
     cluster.nodes[2].kill();
     cluster.nodes[2].data_dir = old_disk;
     cluster.nodes[2].start();
-    let returned =
-        cluster.wait_status(2, "the refusal", |status| status.unready_reason.contains("start it empty")).await;
-    assert!(!returned.ready && returned.cluster_id == old_id, "{returned:?}");
-    ctl(&cluster, 2, &["recover", "--yes"]).await.assert_refused(&[]);
+    cluster.wait_rejoined(2, old_id).await;
+    cluster.assert_digests_equal().await;
     cluster.assert_no_panic();
 }
 
@@ -220,9 +218,17 @@ async fn only_an_unlisted_member_that_has_stopped_is_removed_and_it_can_return()
     assert!(status.members.iter().map(|member| &member.name).eq(["n0", "n1", "n2", "n3"]), "{status:?}");
 
     list_first(5);
+    let misses_member = |status: &StatusResponse| status.findings.iter().any(|found| found.code == "member_missing");
+    cluster.wait_status(0, "a finding", misses_member).await;
     cluster.nodes[2].start();
     cluster.nodes[4].start();
     cluster.wait_status(0, "the return", |status| status.members.iter().any(|m| m.node_id == disk && m.voter)).await;
+    cluster.wait_ready().await;
+
+    // A listed member also returns if it is removed while it runs.
+    ctl_ok(&cluster, 0, &["member", "remove", "n4"]).await;
+    cluster.wait_status(0, "a finding", misses_member).await;
+    cluster.wait_status(0, "the return", |status| !misses_member(status)).await;
     cluster.wait_ready().await;
     cluster.assert_digests_equal().await;
 }
@@ -234,7 +240,7 @@ async fn empty_founders_join_one_of_two_later_members_after_its_recovery() {
         node.flags.push(format!("--members={}", node.peers.join(",")));
         node.peers.truncate(3);
     }
-    cluster.start().await;
+    let old_id = cluster.start().await[0].cluster_id.clone();
     for node in 3..5 {
         cluster.wait_voter(node).await;
     }
@@ -255,8 +261,9 @@ async fn empty_founders_join_one_of_two_later_members_after_its_recovery() {
         cluster.nodes[4].admin().recover(request).await.map(drop)
     };
     cluster.wait("a recovery", recover_either).await;
-    for node in 0..3 {
-        cluster.wait_status(node, "the old entries", |status| status.ready && status.entries > 0).await;
+    let has_joined = |status: &StatusResponse| status.ready && status.entries > 0 && status.cluster_id != old_id;
+    for node in 0..5 {
+        cluster.wait_status(node, "the old entries in the new cluster", has_joined).await;
     }
     cluster.assert_no_panic();
 }

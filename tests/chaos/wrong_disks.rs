@@ -2,10 +2,9 @@
 //! restored beside the running cluster, and directories are deleted under running nodes. No node may serve with a disk that
 //! lacks what it has acknowledged, and none may acknowledge what no disk will have.
 
-use prefixd_harness::cluster::{Cluster, channel, copy_dir, hex, is_voter};
+use prefixd_harness::cluster::{Cluster, channel, copy_dir, hex};
 use prefixd_harness::command_line::prefixd;
 use prefixd_harness::producer::Producer;
-use prefixd_proto::admin::StatusResponse;
 use prefixd_proto::node::node_client::NodeClient;
 use prefixd_proto::node::{DiskRecord, PeerStatusRequest};
 use prefixd_storage::{PeerDisks, peer_disks_path};
@@ -51,13 +50,10 @@ async fn rejects_a_data_directory_that_was_rolled_back() {
     put_back(&cluster, victim, &copied);
     let old_id = cluster.nodes[leader].status().await.unwrap().members[victim].node_id;
     cluster.nodes[victim].start();
-    // The node keeps the old directory, restarts itself with an empty one, and joins.
-    let has_rejoined = |status: &StatusResponse| status.ready && is_voter(status) && status.node_id != old_id;
-    cluster.wait_status(victim, "a new disk", has_rejoined).await;
+    cluster.wait_rejoined(victim, old_id).await;
     let log = cluster.nodes[victim].log();
     assert!(log.contains("older copy of a disk that was started 2 times") && log.contains("rejoin"), "{log}");
-    let kept = cluster.nodes[victim].data_dir.with_extension("refused");
-    assert!(kept.join("identity").exists());
+    assert!(cluster.nodes[victim].data_dir.join("damaged-1/identity").exists());
     assert!(producer.assert_all_found(&cluster).await >= 20);
 
     // A copy of the running node, as a volume snapshot is. It lacks entries that the node acknowledged later.
@@ -71,10 +67,8 @@ async fn rejects_a_data_directory_that_was_rolled_back() {
     wait_recorded(&cluster, leader, status.node_id, index).await;
     cluster.nodes[other].kill();
     put_back(&cluster, other, &copied);
-    // A directory that was moved aside is never overwritten, so now an operator must act.
-    copy_dir(&kept, &cluster.nodes[other].data_dir.with_extension("refused"));
     cluster.nodes[other].start();
-    cluster.nodes[other].wait_failure().await;
+    cluster.wait_rejoined(other, status.node_id).await;
     let log = cluster.nodes[other].log();
     assert!(log.contains("has acknowledged the committed log entry"), "applied {index}: {log}");
     cluster.assert_no_panic();
@@ -114,7 +108,7 @@ async fn rejects_an_older_copy_that_was_put_back_while_all_nodes_were_stopped() 
         })
         .await;
     cluster.nodes[0].start();
-    cluster.wait_status(1, "a new disk", |status| status.ready && is_voter(status) && status.node_id != old_id).await;
+    cluster.wait_rejoined(1, old_id).await;
     assert!(producer.assert_all_found(&cluster).await >= 20);
     cluster.assert_no_panic();
 }

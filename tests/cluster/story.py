@@ -6,6 +6,7 @@ import collections
 import concurrent.futures
 import contextlib
 import datetime
+import glob
 import json
 import os
 import re
@@ -322,6 +323,21 @@ class Story:
             assert "PREFIX_MATCH" in on_node(0, f"lookup {later}"), "an entry that the backup lacks was removed"
             wait_until("every node has the backup's entry", lambda: every_node_matches(FIRST_CALL))
 
+    def damage_log(self):
+        if not self.args.power:
+            return
+        volume = kubectl("get pvc data-prefixd-2 -o jsonpath={.spec.volumeName}")
+        folder = kubectl(f"get pv {volume} -o jsonpath={{.spec.local.path}}")
+        with self.step("damage the log of a pod, which returns without a command"):
+            log, = glob.glob(f"{folder}/**/log.redb", recursive=True)
+            # The node notices the other file and exits, so that its next start finds the damage.
+            os.remove(log)
+            with open(log, "w") as file:
+                file.write("garbage")
+            os.chown(log, USER, 0)
+            wait_until("a finding", lambda: "damaged-" in on_node(2, "ctl --json status", check=False))
+            wait_until("three voters with the old entries", lambda: self.is_healthy() and every_node_matches(FIRST_CALL))
+
     def add_router(self):
         apply(*objects.engines("llama", 3, self.args.image), *objects.engines("canary", 2 * self.args.all, self.args.image))
         with self.step("add the router"):
@@ -492,7 +508,7 @@ class Story:
         self.runbook("Uninstall")
 
 
-SHORT = [Story.install_index, Story.admit_namespace, Story.restore_index, Story.add_router, Story.uninstall]
+SHORT = [Story.install_index, Story.admit_namespace, Story.restore_index, Story.damage_log, Story.add_router, Story.uninstall]
 WITHOUT_RELEASE = [Story.apply_index, Story.admit_namespace, Story.restore_index, Story.scheduled_backup, Story.new_ca, Story.recover,
                    Story.lose_disk, Story.scale_nodes, Story.undo_scale_down]
 ALL = [Story.install_index, Story.admit_namespace, Story.lose_leader, Story.restore_index, Story.add_router, Story.start_load,
@@ -507,7 +523,7 @@ def main():
     parser.add_argument("--without-release", action="store_true", help="the repairs of the index, with `helm template | kubectl apply`")
     parser.add_argument("--image", default="prefixd:0.1.0")
     parser.add_argument("--next-tag", help="another tag of the image, to which the nodes are upgraded")
-    parser.add_argument("--skip", nargs="+", default=[], choices=[step.__name__ for step in ALL[1:] + WITHOUT_RELEASE[1:]], help="steps to leave out")
+    parser.add_argument("--skip", nargs="+", default=[], choices=[step.__name__ for step in SHORT[1:] + ALL[1:] + WITHOUT_RELEASE[1:]], help="steps to leave out")
     parser.add_argument("--envoy-image", default="localhost/envoy:1")
     parser.add_argument("--power", metavar="PROGRAM", help="a program with the commands stop-node N and start-node N")
     args, namespace = parser.parse_args(), f"prefixd-test-{os.urandom(3).hex()}"

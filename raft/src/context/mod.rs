@@ -4,16 +4,19 @@
 pub(crate) mod fatal_error;
 mod progress;
 pub(crate) mod staleness;
+pub(crate) mod untrusted_disk;
 
 use crate::config::{NodeConfig, Peer};
 use crate::consensus::instance::{Raft, RaftInstance, RunningRaft};
 use crate::consensus::no_space::PeersWithoutSpace;
-use crate::context::fatal_error::{DiskRejected, FatalError};
+use crate::context::fatal_error::FatalError;
 use crate::context::progress::FreshestPeer;
 use crate::context::staleness::Staleness;
+use crate::context::untrusted_disk::UntrustedDisk;
 use crate::disk_space::DiskSpace;
 use crate::election::probe::DiskLatency;
 use crate::election::task::ElectionState;
+use crate::member::Member;
 use crate::state::apply_thread::ApplyHandle;
 use crate::transport::channels::Dialer;
 use crate::transport::disk_history::DiskHistory;
@@ -29,7 +32,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{SetOnce, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -56,6 +59,8 @@ pub(crate) struct Context {
     /// Identity of this node in its cluster, once it belongs to one.
     pub(crate) identity: OnceLock<Arc<PeerIdentity>>,
     pub(crate) disk_space: Arc<DiskSpace>,
+    /// Set by [`Context::distrust_disk`].
+    pub(crate) untrusted_disk: SetOnce<UntrustedDisk>,
     pub(crate) peers_without_space: Arc<PeersWithoutSpace>,
     /// Current value of [`NodeConfig::members`].
     pub(crate) wanted_members: Mutex<Vec<Peer>>,
@@ -114,6 +119,7 @@ impl Context {
             election: ElectionState::default(),
             identity: OnceLock::new(),
             disk_space,
+            untrusted_disk: SetOnce::new(),
             peers_without_space: Arc::default(),
             wanted_members: Mutex::new(config.members.clone()),
             waiting: watch::Sender::new(Some("starting".into())),
@@ -206,11 +212,6 @@ impl Context {
         });
     }
 
-    /// Returns the error for a peer's rejection of this node's data directory.
-    pub(crate) fn disk_rejection(&self, peer: &str, reason: &str) -> DiskRejected {
-        DiskRejected { peer: peer.to_owned(), reason: reason.to_owned(), data_dir: self.config.data_dir.clone() }
-    }
-
     /// Records a message from a leader, and the commit index in it.
     pub(crate) fn record_leader_contact(&self, commit: Option<u64>) {
         let mut contact = self.leader_contact.lock();
@@ -285,27 +286,41 @@ impl Context {
     pub(crate) fn member_statuses(&self) -> BTreeMap<String, Option<Arc<PeerStatusResponse>>> {
         let mut statuses = BTreeMap::new();
         let (Some(me), Some(metrics)) = (self.identity.get(), self.metrics()) else { return statuses };
-        for member in current_members(&metrics).into_iter().filter(|member| member.node_id != me.node_id) {
+        for member in current_members(&metrics).into_iter().filter(|member| member.name != self.config.node_name) {
             let addr = self.dialer.addr(&member.name, &member.addr);
             let status = self.peer_statuses.recent(&addr).map(|sample| sample.status);
             let status =
                 status.filter(|status| status.node_id == member.node_id && me.is_in_cluster(&status.cluster_id));
-            statuses.insert(member.name, status);
+            // While a new disk replaces a lost one, two members have the same name.
+            if status.is_some() || !statuses.contains_key(&member.name) {
+                statuses.insert(member.name, status);
+            }
         }
         statuses
     }
 
-    /// Addresses of all other members and configured peers, by name. A configured address takes precedence. `--peers`
-    /// may name nodes that were removed, so use [`Context::member_statuses`] to count or compare nodes.
+    /// Like [`Context::node_addrs`], for the current members and without this node. The settings may name nodes that
+    /// aren't members, so use [`Context::member_statuses`] to count or compare nodes.
     pub(crate) fn peer_addrs(&self) -> BTreeMap<String, String> {
-        let members = self.metrics().map(|metrics| current_members(&metrics)).unwrap_or_default();
-        let members = members.into_iter().map(|member| {
-            let addr = self.dialer.addr(&member.name, &member.addr);
-            (member.name, addr)
-        });
-        let listed = self.config.peers.iter().map(|peer| (peer.name.clone(), peer.addr.clone()));
-        let mut addrs: BTreeMap<String, String> = members.chain(listed).collect();
-        addrs.retain(|name, addr| *name != self.config.node_name && !addr.is_empty());
+        let mut addrs = self.node_addrs(&self.members());
+        addrs.remove(&self.config.node_name);
         addrs
+    }
+
+    /// Addresses of the nodes in `--members`, `members` and `--peers`, by name. Later lists take precedence.
+    pub(crate) fn node_addrs(&self, members: &[Member]) -> BTreeMap<String, String> {
+        let entry = |peer: &Peer| (peer.name.clone(), peer.addr.clone());
+        let mut addrs: BTreeMap<String, String> = self.wanted_members.lock().iter().map(entry).collect();
+        for member in members {
+            addrs.insert(member.name.clone(), self.dialer.addr(&member.name, &member.addr));
+        }
+        addrs.extend(self.config.peers.iter().map(entry));
+        addrs.retain(|_, addr| !addr.is_empty());
+        addrs
+    }
+
+    /// The members of the cluster; empty while Raft is not running.
+    pub(crate) fn members(&self) -> Vec<Member> {
+        self.metrics().map(|metrics| current_members(&metrics)).unwrap_or_default()
     }
 }

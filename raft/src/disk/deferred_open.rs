@@ -77,7 +77,7 @@ async fn try_open(storage: &Storage) -> Result<RedbLog, ReopenError> {
 /// Increments the stored incarnation and opens the log, like [`prefixd_storage::DataDir::load`], but in a directory
 /// that this process has already locked. A failed attempt may increment the incarnation too. Blocking.
 fn record_start_and_open(dir: &Path, options: LogOptions) -> Result<(Identity, RedbLog), DataDirError> {
-    let path = dir.join("identity");
+    let path = prefixd_storage::identity_path(dir);
     let Some(mut identity) = Identity::read(&path)? else {
         return Err(DataDirError::WrongState { path, problem: DirProblem::IdentityLost });
     };

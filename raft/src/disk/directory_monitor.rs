@@ -1,11 +1,11 @@
-//! Fails a node whose data directory was deleted or replaced, and reports damaged files that were moved aside.
+//! Fails a node whose data directory was deleted or replaced, and reports files that were moved aside.
 
 use crate::context::fatal_error::FatalError;
 use crate::disk::storage::Storage;
 use crate::finding_codes as codes;
 use crate::runtime::Ticker;
 use prefixd_proto::finding::{Finding, Severity};
-use prefixd_storage::{DataDirWatch, RejoinHelp, count_damaged_dirs};
+use prefixd_storage::{DataDirWatch, count_damaged_dirs};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,15 +13,23 @@ use std::time::Duration;
 /// Interval of the checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reports damaged files until the operator removes them.
+/// Reports files that were moved aside, until the operator removes them.
 pub(crate) fn finding(storage: &Storage) -> Option<Finding> {
     if storage.damaged_dirs.load(Ordering::Relaxed) == 0 {
         return None;
     }
-    let moved_to = storage.context.config.data_dir.join("damaged-*");
-    let problem =
-        format!("damaged files were moved to {}, and the node started with an empty index", moved_to.display());
-    let fix = "check the disk, set policies and templates again, and then remove these files";
+    let config = &storage.context.config;
+    let moved_to = config.data_dir.join("damaged-*");
+    let problem = format!(
+        "{} moved damaged or outdated files to {}, and started with an empty disk",
+        config.node_name,
+        moved_to.display()
+    );
+    let fix = if config.can_rejoin() {
+        "read the reason in its log, and then delete these files or replace the disk"
+    } else {
+        "check the disk, set policies and templates again, and then delete these files"
+    };
     Some(Finding::new(Severity::Degraded, codes::DATA_MOVED_ASIDE, problem, fix))
 }
 
@@ -42,9 +50,8 @@ pub(crate) async fn run(storage: Arc<Storage>) {
         let watch = watch.clone();
         let missing = run_check(move || watch.find_missing_or_replaced().map(ToOwned::to_owned)).await.flatten();
         if let Some(path) = missing {
-            let help = RejoinHelp(&context.config.data_dir);
             context.fail(FatalError::Other(format!(
-                "{} was deleted or replaced while this node used it. {help}",
+                "{} was deleted or replaced while this node used it: check the volume, and start this node again",
                 path.display()
             )));
             return;

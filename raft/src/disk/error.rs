@@ -1,10 +1,11 @@
 //! Errors of opening the data directory at a start, and of opening the log again after a full disk.
 
 use crate::consensus::instance::{StartRaftError, StopTimedOut};
+use crate::context::untrusted_disk::ADVICE_WITHOUT_PEERS;
 use crate::membership::bootstrap_state::DiskFailure;
 use crate::state::snapshot_load::MissingSnapshot;
 use prefixd_storage::{
-    CodecError, DataDirError, FailureKind, IdentityError, LogError, LogPos, OpenError, RejoinHelp, SnapshotError,
+    CodecError, DataDirError, FailureKind, IdentityError, LogError, LogPos, OpenError, SnapshotError,
 };
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -35,11 +36,11 @@ pub enum OpenDiskError {
     MissingSnapshot(#[from] MissingSnapshot),
     #[error(transparent)]
     BootstrapState(#[from] DiskFailure),
-    /// Files are damaged, and a standalone node must not replace them, because it has had peers.
-    #[error(transparent)]
-    DamagedWithPeers(Box<OpenDiskError>),
+    /// Files are damaged, and with an empty directory the node would create a new cluster.
+    #[error("{0}. {ADVICE_WITHOUT_PEERS}")]
+    CannotRejoin(Box<OpenDiskError>),
     /// Files are damaged, and a standalone node has failed to move them aside.
-    #[error("{}; {source}", RejoinHelp::strip(&damage.to_string()))]
+    #[error("{damage}; {source}")]
     NotMovedAside { damage: Box<OpenDiskError>, source: Box<DataDirError> },
     #[error("the disk is stalled: opening it took more than {0:?}")]
     Stalled(Duration),
@@ -47,7 +48,7 @@ pub enum OpenDiskError {
     Panicked(#[from] JoinError),
 }
 
-/// The classes of [`OpenDiskError`] on which a standalone node acts.
+/// The classes of [`OpenDiskError`] on which a node acts.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum OpenDiskErrorKind {
     /// Files are damaged or missing.
@@ -71,7 +72,7 @@ impl OpenDiskError {
         match self {
             Self::DataDir(error) => data_dir_error_kind(error),
             Self::MissingSnapshot(_) | Self::NotMovedAside { .. } => OpenDiskErrorKind::Damaged,
-            Self::OtherNode { .. } | Self::DamagedWithPeers(_) => OpenDiskErrorKind::Refused,
+            Self::OtherNode { .. } | Self::CannotRejoin(_) => OpenDiskErrorKind::Refused,
             Self::DiskFull { .. }
             | Self::LaterSnapshotFormat(_)
             | Self::Snapshots(_)

@@ -1,4 +1,4 @@
-//! The log and the snapshots on disk, and what happens when the disk is full or has no valid snapshot.
+//! The log and the snapshots on disk, and what happens when the disk is full or damaged.
 
 pub(crate) mod deferred_open;
 pub(crate) mod directory_monitor;
@@ -7,7 +7,6 @@ pub(crate) mod leader_handoff;
 pub(crate) mod log_callbacks;
 pub(crate) mod log_recovery;
 pub(crate) mod open;
-pub(crate) mod snapshot_fetch;
 pub(crate) mod space_monitor;
 pub(crate) mod standalone;
 pub(crate) mod storage;

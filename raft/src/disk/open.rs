@@ -1,13 +1,16 @@
 //! Opens the data directory at the start of a node.
 
 use crate::config::NodeConfig;
-use crate::disk::error::OpenDiskError;
+use crate::context::untrusted_disk::UntrustedDisk;
+use crate::disk::error::{OpenDiskError, OpenDiskErrorKind};
 use crate::disk::log_callbacks::LogCallbacks;
 use crate::membership::bootstrap_state::BootstrapState;
 use crate::membership::files::IdentityFiles;
+use crate::state::apply_thread::AppliedState;
 use crate::state::snapshot_codec::log_set_aside;
 use crate::state::snapshot_load::{LoadedSnapshot, load_snapshot};
-use prefixd_storage::{DataDir, Identity, RedbLog, SnapshotStore};
+use prefixd_storage::{DataDir, Identity, PeerDisks, RedbLog, SnapshotStore, identity_path, peer_disks_path};
+use std::path::Path;
 
 /// An opened data directory.
 pub(crate) struct OpenedDisk {
@@ -17,10 +20,41 @@ pub(crate) struct OpenedDisk {
     pub(crate) log: Result<RedbLog, OpenDiskError>,
     pub(crate) snapshots: SnapshotStore,
     pub(crate) loaded: LoadedSnapshot,
+    /// Set if the files are damaged, so that the node has opened none of them.
+    pub(crate) damage: Option<UntrustedDisk>,
+}
+
+/// Opens the data directory of a node that isn't standalone. If its files are damaged, returns an empty state, in which
+/// the node waits to [rejoin](crate::membership::rejoin). Blocking.
+pub(crate) fn open_unless_damaged(
+    config: &NodeConfig,
+    callbacks: &LogCallbacks,
+    hash_seed: u64,
+) -> Result<OpenedDisk, OpenDiskError> {
+    let error = match open_disk(config, callbacks, hash_seed) {
+        Err(error) if error.kind() == OpenDiskErrorKind::Damaged => error,
+        opened => return opened,
+    };
+    if !config.can_rejoin() {
+        return Err(OpenDiskError::CannotRejoin(Box::new(error)));
+    }
+    let reason = format!("the data directory is damaged: {error}");
+    let damage = UntrustedDisk { reason, cluster_id: stored_cluster_id(&config.data_dir) };
+    callbacks.disk_space.set_unusable(damage.describe());
+    Ok(OpenedDisk { damage: Some(damage), ..without_disk(config, error, hash_seed)? })
+}
+
+/// Returns the cluster of a damaged directory, if a file that names it is intact.
+fn stored_cluster_id(data_dir: &Path) -> Option<u128> {
+    if let Ok(Some(identity)) = Identity::read(&identity_path(data_dir)) {
+        return identity.cluster_id;
+    }
+    let history = PeerDisks::read(&peer_disks_path(data_dir)).ok()??;
+    Some(history.cluster_id)
 }
 
 /// Opens the data directory, or initialises an empty one, and loads the newest valid snapshot. Blocking.
-pub(crate) fn open_disk(
+pub(super) fn open_disk(
     config: &NodeConfig,
     callbacks: &LogCallbacks,
     hash_seed: u64,
@@ -50,39 +84,36 @@ pub(crate) fn open_disk(
         tracing::debug!(%error, "could not warm up the snapshot store");
     }
     let mut loaded = load_snapshot(&identity, log.as_ref().ok(), &snapshots, hash_seed)?;
-    let has_peers = config.peers.iter().any(|peer| peer.name != config.node_name);
-    let can_fetch_snapshot = has_peers && identity.cluster_id.is_some();
-    if !can_fetch_snapshot {
-        loaded.check_complete(&config.data_dir)?;
-    }
+    loaded.check_complete(&config.data_dir)?;
     loaded.set_aside_count += set_aside.len() as u64;
     let bootstrap_state = BootstrapState::open(IdentityFiles::Locked(data_dir))?;
-    Ok(OpenedDisk { identity, bootstrap_state, log, snapshots, loaded })
+    Ok(OpenedDisk { identity, bootstrap_state, log, snapshots, loaded, damage: None })
 }
 
 /// Locks the data directory, initialises it if it is empty, and checks that this node can use it.
 fn open_and_check(config: &NodeConfig, callbacks: &LogCallbacks) -> Result<DataDir, OpenDiskError> {
     let unusable = |error| OpenDiskError::from_data_dir(&config.data_dir, error);
+    // The directory of another node or another release must not count as damaged, even if it lacks a file.
+    let identity = Identity::read(&identity_path(&config.data_dir)).map_err(|error| unusable(error.into()))?;
+    if let Some(identity) = identity {
+        check_node_name(config, &identity)?;
+    }
     let mut data_dir = DataDir::open(&config.data_dir).map_err(unusable)?;
     if data_dir.presence().is_unused() {
         let identity = new_identity(config);
         data_dir.create(&identity, &callbacks.options(identity.store_uuid, &config.limits)).map_err(unusable)?;
     }
-    check_node_name(config, &data_dir.read_identity().map_err(unusable)?)?;
     // `BootstrapState` reads the promise file later. Reading it here classifies its damage like that of other files.
     data_dir.promise().map_err(|error| unusable(error.into()))?;
-    // `SnapshotStore::open` would set a snapshot of a later release aside. The directory would then look damaged,
-    // and a standalone node would replace it.
-    if config.standalone
-        && let Some(error) = SnapshotStore::find_later_format(&data_dir.snapshots_path())
-    {
+    // `SnapshotStore::open` would set a snapshot of a later release aside. The directory would then look damaged.
+    if let Some(error) = SnapshotStore::find_later_format(&data_dir.snapshots_path()) {
         return Err(OpenDiskError::LaterSnapshotFormat(error));
     }
     Ok(data_dir)
 }
 
 /// Identity for an unused data directory.
-pub(super) fn new_identity(config: &NodeConfig) -> Identity {
+fn new_identity(config: &NodeConfig) -> Identity {
     Identity {
         cluster_id: None,
         node_id: rand::random_range(1..=u64::MAX),
@@ -100,5 +131,23 @@ fn check_node_name(config: &NodeConfig, identity: &Identity) -> Result<(), OpenD
         data_dir: config.data_dir.clone(),
         owner: identity.node_name.clone(),
         node_name: config.node_name.clone(),
+    })
+}
+
+/// Returns an empty state with a new identity, neither of which is stored.
+pub(super) fn without_disk(
+    config: &NodeConfig,
+    cause: OpenDiskError,
+    hash_seed: u64,
+) -> Result<OpenedDisk, OpenDiskError> {
+    let identity = new_identity(config);
+    let files = IdentityFiles::Unavailable { node_id: identity.node_id };
+    Ok(OpenedDisk {
+        identity,
+        bootstrap_state: BootstrapState::open(files)?,
+        log: Err(cause),
+        snapshots: SnapshotStore::unopened(&config.data_dir),
+        loaded: LoadedSnapshot { state: AppliedState::empty(hash_seed), set_aside_count: 0, missing_up_to: None },
+        damage: None,
     })
 }

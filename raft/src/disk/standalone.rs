@@ -4,14 +4,8 @@
 use crate::config::NodeConfig;
 use crate::disk::error::{OpenDiskError, OpenDiskErrorKind};
 use crate::disk::log_callbacks::LogCallbacks;
-use crate::disk::open::{OpenedDisk, new_identity, open_disk};
-use crate::membership::bootstrap_state::BootstrapState;
-use crate::membership::files::IdentityFiles;
-use crate::state::apply_thread::AppliedState;
-use crate::state::snapshot_load::LoadedSnapshot;
-use prefixd_storage::{
-    DataDirError, PeerDisks, RejoinHelp, SnapshotStore, move_damaged_files, peer_disks_path, stored_bytes,
-};
+use crate::disk::open::{OpenedDisk, open_disk, without_disk};
+use prefixd_storage::{DataDirError, PeerDisks, move_damaged_files, peer_disks_path, stored_bytes};
 use std::path::Path;
 use std::time::Duration;
 
@@ -71,7 +65,7 @@ fn open_or_replace(config: &NodeConfig, callbacks: &LogCallbacks, hash_seed: u64
     match has_had_peers(&config.data_dir) {
         Ok(false) => {}
         // With an empty directory, this node would create a second cluster beside that of its peers.
-        Ok(true) => return Err(OpenDiskError::DamagedWithPeers(damage)),
+        Ok(true) => return Err(OpenDiskError::CannotRejoin(damage)),
         Err(error) => return Err(not_moved(damage, error)),
     }
     let moved_to = match move_damaged_files(&config.data_dir) {
@@ -79,7 +73,7 @@ fn open_or_replace(config: &NodeConfig, callbacks: &LogCallbacks, hash_seed: u64
         Err(error) => return Err(not_moved(damage, error)),
     };
     tracing::error!(
-        damage = RejoinHelp::strip(&damage.to_string()),
+        %damage,
         kept = %moved_to.display(),
         "moved the damaged files of the data directory aside, and starting with an empty index: check the disk, and \
          set policies, templates and changes to engines again"
@@ -92,17 +86,4 @@ fn has_had_peers(data_dir: &Path) -> Result<bool, DataDirError> {
     let known = PeerDisks::read(&peer_disks_path(data_dir))?;
     // One of the disks is that of this node.
     Ok(known.is_some_and(|known| known.disks.len() > 1))
-}
-
-/// Returns an empty state with a new identity, neither of which is stored.
-fn without_disk(config: &NodeConfig, cause: OpenDiskError, hash_seed: u64) -> Result<OpenedDisk, OpenDiskError> {
-    let identity = new_identity(config);
-    let files = IdentityFiles::Unavailable { node_id: identity.node_id };
-    Ok(OpenedDisk {
-        identity,
-        bootstrap_state: BootstrapState::open(files)?,
-        log: Err(cause),
-        snapshots: SnapshotStore::unopened(&config.data_dir),
-        loaded: LoadedSnapshot { state: AppliedState::empty(hash_seed), set_aside_count: 0, missing_up_to: None },
-    })
 }

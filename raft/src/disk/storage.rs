@@ -26,9 +26,8 @@ pub(crate) struct Storage {
     /// Set when the log is first opened. A node that was started on a full disk waits for it.
     pub(crate) log_opened: Latch,
     pub(crate) snapshots: Arc<SnapshotStore>,
-    /// The log is purged up to this position, but no local snapshot reaches it: one must be fetched from a peer.
-    pub(crate) missing_snapshot: Option<LogPos>,
-    pub(crate) snapshot_repairs: SnapshotRepairCounts,
+    /// Number of invalid snapshots that were set aside at the start.
+    pub(crate) snapshots_set_aside: u64,
     /// Held while a snapshot is received: there is one at a time.
     pub(crate) receive_lock: tokio::sync::Mutex<()>,
     /// Seeds the hash tables of the index.
@@ -41,13 +40,6 @@ pub(crate) struct Storage {
     pub(crate) damaged_dirs: AtomicU64,
     /// See [`crate::NodeStatus::log_growth`].
     pub(crate) log_growth: Gauge,
-}
-
-/// Numbers of invalid snapshots that were set aside, and of replacements that were fetched from peers.
-#[derive(Debug, Default)]
-pub(crate) struct SnapshotRepairCounts {
-    pub(crate) set_aside: AtomicU64,
-    pub(crate) fetched: AtomicU64,
 }
 
 /// A flag that is set once, and that tasks can wait for.

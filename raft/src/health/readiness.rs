@@ -5,7 +5,6 @@ use crate::health::readiness_tracker::{Observation, ReadinessLimits, ReadinessTr
 use crate::health::state::{Health, StartedTracker};
 use crate::types::TypeConfig;
 use openraft::{RaftMetrics, ServerState};
-use prefixd_storage::RejoinHelp;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -36,8 +35,8 @@ impl Health {
         if context.stopping.is_cancelled() {
             return Some("stopping".into());
         }
-        if let Some(divergence) = self.describe_divergence() {
-            return Some(divergence);
+        if context.untrusted_disk.initialized() {
+            return context.waiting.borrow().clone().or_else(|| self.disk_problem());
         }
         // No other node could take over the requests of a standalone node. It is therefore ready while its disk has a
         // problem, and stays ready while Raft starts afterwards.
@@ -62,16 +61,6 @@ impl Health {
             return Some(reason);
         }
         self.track_lag(metrics.as_ref())
-    }
-
-    /// Describes why the index of this node differs from that of the cluster, if it does.
-    fn describe_divergence(&self) -> Option<String> {
-        let index = self.storage.log.current().first_lost_commit_index()?;
-        let help = RejoinHelp(&self.context.config.data_dir);
-        Some(format!(
-            "the cluster has lost log entries from {index} on, which were committed, because another node runs with an \
-             older copy of its disk. This node still has them in its index. {help}"
-        ))
     }
 
     /// Advances the tracker, and describes how this node lags; `None` if it has caught up.

@@ -6,6 +6,7 @@ use crate::health::capacity::capacity;
 use crate::health::quorum_margin::quorum_margin;
 use crate::health::stall_detector;
 use crate::health::state::Health;
+use crate::member::MISSING_NODE_ID;
 use crate::membership::member_list::{heard_ms, list_members};
 use crate::membership::peer_calls::promise_to_wire;
 use crate::membership::promise::Promise;
@@ -39,7 +40,8 @@ impl Health {
             metrics.as_ref().map(|metrics| saved_leadership(metrics, log.vote)).unwrap_or_default();
         let outcomes = self.outcomes.lock().clone();
         let uncommitted_for = outcomes.uncommitted_for().unwrap_or_default();
-        wire::PeerStatusResponse {
+        let mut status = wire::PeerStatusResponse {
+            has_untrusted_disk: context.untrusted_disk.initialized(),
             node_name: context.config.node_name.clone(),
             node_id: own_disk.node_id,
             cluster_id: own_disk.cluster_id.map(|id| id.to_be_bytes().to_vec()).unwrap_or_default().into(),
@@ -74,7 +76,13 @@ impl Health {
             audits: context.state.published.audits.lock().clone(),
             // Unlike `last_log_index`, this includes entries that are only in a snapshot.
             last: pos_to_wire(log.last.max(summary.applied)),
+        };
+        if status.has_untrusted_disk {
+            // The peers must count this disk as lost.
+            status.node_id = MISSING_NODE_ID;
+            status.cluster_id.clear();
         }
+        status
     }
 
     /// Describes why the disk takes no writes now: it is low on space, has failed, or is stalled.
@@ -162,8 +170,7 @@ impl Health {
             disk_reserve_bytes: context.disk_space.reserve_bytes(),
             disk_condition: context.disk_space.condition(),
             log_reopenings: context.disk_space.recovered_failures(),
-            snapshots_set_aside: storage.snapshot_repairs.set_aside.load(Ordering::Relaxed),
-            snapshots_fetched: storage.snapshot_repairs.fetched.load(Ordering::Relaxed),
+            snapshots_set_aside: storage.snapshots_set_aside,
             ..NodeStatus::default()
         }
     }

@@ -89,8 +89,9 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
             if let Some(failure) = self.state.failure() {
                 return Err(failure.into());
             }
-            let answers = if seen.cluster_id.is_some() { Answers::new() } else { self.ask_all().await };
-            let fresh_cluster_id = rng.random_range(1..=u128::MAX);
+            let answers =
+                if seen.cluster_id.is_some() { Answers::new() } else { self.ask_all(&self.other_nodes()).await };
+            let fresh_cluster_id = crate::cluster_id::generate(rng);
             let action = decide(&self.identity, &seen, &answers, fresh_cluster_id);
             match self.act(&seen, action).await? {
                 Step::Done(bootstrapped) => {
@@ -223,10 +224,9 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
         nodes
     }
 
-    /// Asks all other nodes for their state.
-    async fn ask_all(&self) -> Answers {
-        let others = self.other_nodes();
-        let requests = others.iter().map(async |peer| {
+    /// Asks `nodes` for their state.
+    pub(super) async fn ask_all(&self, nodes: &[Peer]) -> Answers {
+        let requests = nodes.iter().map(async |peer| {
             let answer = self.with_timeout(self.net.status(peer)).await;
             (peer.name.clone(), answer.and_then(|answer| check_answer(peer, answer)))
         });
@@ -248,7 +248,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
     }
 
     /// Publishes the reason for waiting, and logs it if it is new.
-    pub(super) fn set_waiting(&self, reason: &str) {
+    pub(crate) fn set_waiting(&self, reason: &str) {
         let previous = self.waiting.send_replace(Some(reason.to_owned()));
         if previous.as_deref() != Some(reason) {
             tracing::info!("{reason}");

@@ -68,7 +68,9 @@ impl MembershipState {
             return busy("the leader was only just elected");
         }
         let config = &self.context.config;
-        let peer_names: Vec<String> = config.peers.iter().map(|peer| peer.name.clone()).collect();
+        let mut listed = BTreeSet::from_iter(self.wanted_names());
+        listed.extend(config.peers.iter().map(|peer| peer.name.clone()));
+        let peer_names = Vec::from_iter(listed);
         let view = JoinView {
             cluster_id: me.cluster_id,
             leader: me.node_id,

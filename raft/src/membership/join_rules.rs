@@ -14,7 +14,7 @@ pub struct JoinView<'a> {
     pub cluster_id: u128,
     /// Id of the leader.
     pub leader: u64,
-    /// Names in the leader's peer list.
+    /// Names in the leader's `--peers` and `--members`.
     pub peer_names: &'a [String],
     /// The voters and learners of the latest membership in the log, which may be uncommitted.
     pub members: &'a [Member],

@@ -5,7 +5,6 @@ use crate::membership::admin_changes::MemberAnswer;
 use crate::membership::admin_forwarding::{Leader, with_timeout};
 use crate::membership::state::MembershipState;
 use crate::runtime::resident_bytes;
-use crate::types::current_members;
 use prefixd_proto::admin as wire;
 use prefixd_proto::node::{PeerStatusResponse, Progress};
 
@@ -56,11 +55,11 @@ impl MembershipState {
     pub(crate) fn polled_members(&self) -> wire::ListMembersResponse {
         let context = &self.context;
         let statuses = context.member_statuses();
-        let members = context.metrics().map(|metrics| current_members(&metrics)).unwrap_or_default();
         let mut answers = Vec::new();
-        for member in members {
+        for member in context.members() {
             let Some(status) = statuses.get(&member.name) else { continue };
-            answers.push(MemberAnswer { member, status: status.as_deref().cloned() });
+            let status = status.as_deref().filter(|status| status.node_id == member.node_id).cloned();
+            answers.push(MemberAnswer { member, status });
         }
         self.describe_members(&answers)
     }
@@ -131,6 +130,7 @@ fn explain_missing_answer(row: &mut wire::MemberStatus, context: &Context, clust
         && other.status.node_id != row.node_id
     {
         let description = match other.status.cluster_id.as_ref() {
+            [] if other.status.has_untrusted_disk => "has a damaged or outdated disk",
             [] => "runs with an empty disk",
             id if id == cluster_id => "runs with another disk",
             _ => "belongs to another cluster",

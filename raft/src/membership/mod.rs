@@ -7,6 +7,7 @@
 //! | first start | `bootstrap_decision` | `bootstrap_loop`, `bootstrap_state` |
 //! | joining | `join_rules` | `join_leader`, `join_member` |
 //! | changes by operators | `change_rules` | `admin_changes`, `admin_forwarding`, `scaling` |
+//! | untrusted disks | `rejoin` | `removal_watch`, `node::rejoin` |
 //! | removal | `removal`, `other_cluster` | `removal_watch` |
 //! | feature level | `feature_level` | `feature_upgrade` |
 //!
@@ -37,6 +38,7 @@ pub(crate) mod peer_calls;
 pub(crate) mod peers;
 pub(crate) mod promise;
 pub(crate) mod raft_metrics;
+pub(crate) mod rejoin;
 pub(crate) mod removal;
 pub(crate) mod removal_watch;
 mod scaling;

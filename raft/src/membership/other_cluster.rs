@@ -1,7 +1,7 @@
 //! Detects that the peers of this node form another cluster. Does no IO.
 //!
-//! This happens when a node is restored from a backup, or recovered, while its old cluster is still running. Both would
-//! accept writes that the other doesn't know.
+//! This happens when a node is restored from a backup while its old cluster is still running. Both would accept writes
+//! that the other doesn't know.
 
 use crate::finding_codes as codes;
 use crate::membership::removal::PeerView;

@@ -114,6 +114,9 @@ pub(crate) fn promise_from_wire(promise: wire::BootstrapPromise) -> Result<Promi
 
 /// Extracts the identity of a peer and the state of its disk from its status.
 pub(crate) fn peer_answer_from_wire(status: wire::PeerStatusResponse) -> Result<PeerAnswer, AskError> {
+    if status.has_untrusted_disk {
+        return Err(AskError::UntrustedDisk);
+    }
     let state = if !status.cluster_id.is_empty() {
         PeerState::Member {
             cluster_id: cluster_id_from_wire(&status.cluster_id)?,

@@ -100,6 +100,8 @@ pub(crate) enum AskError {
     WrongName { addr: String, name: String },
     #[error("answers without an id")]
     MissingId,
+    #[error("has a damaged or outdated disk")]
+    UntrustedDisk,
 }
 
 /// Calls to a peer. The caller drops a call that takes too long, but the request may still reach the peer later.

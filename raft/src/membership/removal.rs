@@ -4,6 +4,9 @@
 //! falls behind the cluster's.
 
 use crate::member::Member;
+use crate::membership::peer_calls::peer_answer_from_wire;
+use crate::membership::peers::{PeerAnswer, PeerState};
+use prefixd_proto::node::PeerStatusResponse;
 
 /// A peer's view of its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,6 +22,27 @@ pub struct PeerView {
     pub members: Vec<Member>,
 }
 
+impl PeerView {
+    /// Returns the view of the peer `name`; `None` if another node has answered, or a node with an untrusted disk.
+    pub(crate) fn from_status(name: &str, status: &PeerStatusResponse) -> Option<Self> {
+        let answer = peer_answer_from_wire(status.clone()).ok()?;
+        (answer.name == name).then(|| answer.into())
+    }
+
+    pub(super) fn is_leader(&self) -> bool {
+        self.leader == Some(self.node_id)
+    }
+}
+
+impl From<PeerAnswer> for PeerView {
+    fn from(PeerAnswer { name, node_id, state, .. }: PeerAnswer) -> Self {
+        let PeerState::Member { cluster_id, members, leader } = state else {
+            return Self { name, node_id, cluster_id: None, leader: None, members: Vec::new() };
+        };
+        Self { name, node_id, cluster_id: Some(cluster_id), leader, members }
+    }
+}
+
 /// Returns an explanation for the operator if the views show that the disk `node_id` is no longer a member of
 /// `cluster_id`. Call it only while the node has no contact with a leader.
 pub fn detect_removal(name: &str, cluster_id: u128, node_id: u64, views: &[PeerView]) -> Option<String> {
@@ -27,7 +51,7 @@ pub fn detect_removal(name: &str, cluster_id: u128, node_id: u64, views: &[PeerV
         return describe_other_clusters(cluster_id, views);
     }
     // Only the leader's member list is current.
-    let leader = same_cluster.iter().find(|peer| peer.leader == Some(peer.node_id) && !peer.members.is_empty())?;
+    let leader = same_cluster.iter().find(|peer| peer.is_leader() && !peer.members.is_empty())?;
     if leader.members.iter().any(|member| member.node_id == node_id) {
         return None;
     }
@@ -46,7 +70,7 @@ fn describe_other_clusters(cluster_id: u128, views: &[PeerView]) -> Option<Strin
         return None;
     }
     Some(format!(
-        "this disk belongs to cluster {cluster_id:032x}, but of its peers {}: that cluster was recovered or restored \
+        "this disk belongs to cluster {cluster_id:032x}, but of its peers {}: that cluster was created or restored \
          without it, or --peers is wrong. Move this node's data directory away and start it empty with \
          --bootstrap=never to have it join them",
         others.join(", ")

@@ -1,12 +1,13 @@
 //! Detects that this node was removed from its cluster while it had no contact with a leader. A node whose
-//! peers form a larger cluster without it also counts as removed.
+//! peers form a larger cluster without it also counts as removed. Also detects that a recovery has replaced the cluster.
 
+use crate::cluster_id::replaces;
 use crate::membership::other_cluster::detect_other_cluster;
+use crate::membership::rejoin::detect_replacement;
 use crate::membership::removal::{PeerView, detect_removal};
 use crate::membership::state::{MembershipState, Removal};
 use crate::runtime::Ticker;
 use crate::transport::peer_identity::PeerIdentity;
-use crate::types::{cluster_id_from_wire, member_from_wire};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -27,6 +28,11 @@ impl MembershipState {
 
     fn check_for_removal(&self, me: &PeerIdentity) {
         let context = &self.context;
+        let views = self.peer_views();
+        if let Some(replaced) = detect_replacement(me.cluster_id, &context.members(), &views) {
+            context.distrust_disk(replaced);
+            return;
+        }
         if let Some(reason) = detect_other_cluster(me.cluster_id, &self.listed_peer_views()) {
             self.mark_removed(reason);
             return;
@@ -45,7 +51,6 @@ impl MembershipState {
             }
             return;
         }
-        let views = Vec::from_iter(context.peer_addrs().iter().filter_map(|(name, addr)| self.peer_view(name, addr)));
         if views.is_empty() {
             // While no peer answers, the last result stands.
             return;
@@ -77,6 +82,11 @@ impl MembershipState {
         }
     }
 
+    /// The views of all other nodes that this node polls.
+    pub(super) fn peer_views(&self) -> Vec<PeerView> {
+        self.context.peer_addrs().iter().filter_map(|(name, addr)| self.peer_view(name, addr)).collect()
+    }
+
     /// The views of the other nodes in --peers.
     pub(crate) fn listed_peer_views(&self) -> Vec<PeerView> {
         let config = &self.context.config;
@@ -92,16 +102,14 @@ impl MembershipState {
         recent.any(|sample| sample.status.has_leader && me.is_in_cluster(&sample.status.cluster_id))
     }
 
-    /// Returns the view of a peer, if it has answered recently.
+    /// Returns the view of a peer, if it has answered recently. A peer whose cluster this node's cluster has replaced
+    /// is ignored, because it is about to rejoin.
     fn peer_view(&self, name: &str, addr: &str) -> Option<PeerView> {
         let status = self.context.peer_statuses.recent(addr)?.status;
-        Some(PeerView {
-            name: name.to_owned(),
-            node_id: status.node_id,
-            // A peer without a cluster sends an empty id, which doesn't decode.
-            cluster_id: cluster_id_from_wire(&status.cluster_id).ok(),
-            leader: status.leader,
-            members: status.members.iter().cloned().map(member_from_wire).collect(),
-        })
+        let view = PeerView::from_status(name, &status)?;
+        match (self.bootstrap_state.state().cluster_id, view.cluster_id) {
+            (Some(own), Some(other)) if replaces(own, other) => None,
+            _ => Some(view),
+        }
     }
 }

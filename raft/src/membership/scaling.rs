@@ -1,12 +1,14 @@
-//! Shrinks the cluster to its *wanted* members, which `--members` lists. The leader removes any other member once it
-//! has stopped running, by the same [rules](super::change_rules) as for an operator. Without a list, nothing is
-//! removed.
+//! Keeps the cluster at its *wanted* members, which `--members` lists. A wanted node that was removed asks to return.
+//! The leader removes any other member once it has stopped running, by the same [rules](super::change_rules) as for an
+//! operator. Without a list, nothing is removed.
 
+use crate::finding_codes as codes;
 use crate::membership::admin_changes::ChangeRequest;
 use crate::membership::raft_metrics::reachable_ids;
 use crate::membership::state::MembershipState;
 use crate::runtime::Ticker;
 use crate::types::current_members;
+use prefixd_proto::finding::{Finding, Severity};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -15,12 +17,31 @@ use tokio::time::Instant;
 const STOPPED_AFTER_TIMEOUTS: u32 = 5;
 
 impl MembershipState {
-    /// True if the settings list this node as a wanted member.
+    /// True if `--members` lists this node, or if the leader lists another disk with this node's name and address.
     pub(crate) fn is_wanted(&self) -> bool {
-        self.wanted_names().contains(&self.context.config.node_name)
+        let context = &self.context;
+        let name = &context.config.node_name;
+        let own_id = self.bootstrap_state.state().node_id;
+        let leaders = self.peer_views().into_iter().filter(|view| view.is_leader());
+        let mut other_disks = leaders.flat_map(|leader| leader.members).filter(|member| member.node_id != own_id);
+        self.wanted_names().contains(name)
+            || other_disks.any(|member| member.name == *name && member.addr == context.advertise_addr)
     }
 
-    fn wanted_names(&self) -> Vec<String> {
+    /// Returns a finding if a node of `--members` is not a voter.
+    pub(crate) fn missing_members_finding(&self) -> Option<Finding> {
+        let members = self.context.members();
+        let mut missing = self.wanted_names();
+        missing.retain(|name| !members.iter().any(|member| member.voter && member.name == *name));
+        if members.is_empty() || missing.is_empty() {
+            return None;
+        }
+        let problem = format!("the voters don't include {}, which --members lists", missing.join(" and "));
+        let fix = "start these nodes, which then join by themselves, or remove them from --members";
+        Some(Finding::new(Severity::Degraded, codes::MEMBER_MISSING, problem, fix).public())
+    }
+
+    pub(super) fn wanted_names(&self) -> Vec<String> {
         self.context.wanted_members.lock().iter().map(|member| member.name.clone()).collect()
     }
 

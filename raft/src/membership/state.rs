@@ -2,9 +2,10 @@
 
 use crate::context::Context;
 use crate::membership::bootstrap_decision::NodeIdentity;
+use crate::membership::bootstrap_loop::{Bootstrapper, CALL_TIMEOUT};
 use crate::membership::bootstrap_state::BootstrapState;
 use crate::membership::files::IdentityFiles;
-use crate::membership::peer_calls::{promise_from_wire, promise_to_wire};
+use crate::membership::peer_calls::{PeerCalls, promise_from_wire, promise_to_wire};
 use crate::membership::peers::PromiseAnswer;
 use parking_lot::Mutex;
 use prefixd_proto::node as wire;
@@ -44,9 +45,23 @@ impl MembershipState {
     }
 
     /// Name, peers and bootstrap mode of this node.
-    pub(crate) fn node_identity(&self) -> NodeIdentity {
+    fn node_identity(&self) -> NodeIdentity {
         let config = &self.context.config;
         NodeIdentity::new(&config.node_name, &config.peers, config.bootstrap)
+    }
+
+    /// Returns the loops with which this node creates, joins or rejoins a cluster.
+    pub(crate) fn bootstrapper(&self) -> Bootstrapper<PeerCalls, IdentityFiles> {
+        let context = &self.context;
+        Bootstrapper {
+            identity: self.node_identity(),
+            peers: context.config.peers.clone(),
+            addr: context.advertise_addr.clone(),
+            state: self.bootstrap_state.clone(),
+            net: PeerCalls { context: context.clone() },
+            call_timeout: CALL_TIMEOUT,
+            waiting: context.waiting.clone(),
+        }
     }
 
     /// Answers a peer that wants to create a cluster with this node.

@@ -59,6 +59,7 @@ impl Node {
         if let Some(cluster_id) = cluster_id {
             findings.extend(split_finding(cluster_id, &self.inner.membership.listed_peer_views()));
         }
+        findings.extend(self.inner.membership.missing_members_finding());
         if let Some(source) = self.inner.finding_source.get() {
             findings.extend(source());
         }

@@ -4,6 +4,7 @@
 use crate::consensus::instance::RunningRaft;
 use crate::context::Context;
 use crate::context::fatal_error::FatalError;
+use crate::context::untrusted_disk::UntrustedDisk;
 use crate::disk::{directory_monitor, leader_handoff, log_recovery, space_monitor};
 use crate::election;
 use crate::election::task::Voter as _;
@@ -96,8 +97,8 @@ async fn poll_peers_once(context: Arc<Context>) {
     }
 }
 
-/// Updates the history of the members' disks from the replication and from the peers' statuses. Fails this node if a
-/// peer rejects its disk.
+/// Updates the history of the members' disks from the replication and from the peers' statuses. Distrusts this
+/// node's disk if a peer rejects it.
 fn merge_and_check_disk_history(context: &Context, addrs: &[String]) {
     let Some(me) = context.raft_identity() else { return };
     if let Some(metrics) = context.metrics() {
@@ -111,7 +112,7 @@ fn merge_and_check_disk_history(context: &Context, addrs: &[String]) {
         context.disk_history.merge(&status.disk_records);
         let is_own_disk_rejected = !status.disk_rejection.is_empty();
         if is_own_disk_rejected {
-            context.fail(context.disk_rejection(&status.node_name, &status.disk_rejection).into());
+            context.distrust_disk(UntrustedDisk::outdated(me.cluster_id, &status.node_name, &status.disk_rejection));
         }
     }
 }
@@ -188,6 +189,10 @@ async fn watch_raft_and_health(inner: Arc<Inner>) {
             }
             if context.dialer.address_book.update(&current_members(&metrics)) {
                 tracing::info!("the address of a member has changed");
+            }
+            if let Some(index) = inner.storage.log.current().first_lost_commit_index() {
+                let reason = format!("this node has applied log entries from {index} on, which the cluster has lost");
+                context.distrust_disk(UntrustedDisk { reason, cluster_id: Some(me.cluster_id) });
             }
             update_leadership(&inner, &metrics);
             update_feature_level(context, &me);

@@ -2,8 +2,7 @@
 
 use crate::consensus::instance::{Raft, StartRaftError};
 use crate::context::fatal_error::FatalError;
-use crate::context::staleness::UNKNOWN_STALE_MS;
-use crate::membership::bootstrap_loop::{BootstrapError, Bootstrapped, Bootstrapper, CALL_TIMEOUT};
+use crate::membership::bootstrap_loop::{BootstrapError, Bootstrapped, Bootstrapper};
 use crate::membership::files::IdentityFiles;
 use crate::membership::initial_members::{InitialMembersError, initialize_raft};
 use crate::membership::join_member::must_become_voter;
@@ -14,7 +13,6 @@ use crate::transport::peer_identity::PeerIdentity;
 use crate::types::{TypeConfig, current_members};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 
@@ -26,8 +24,6 @@ enum JoinClusterError {
     #[error(transparent)]
     StartCheck(#[from] StartCheckError),
     #[error("Raft did not start: {0}")]
-    FetchSnapshot(#[source] io::Error),
-    #[error("Raft did not start: {0}")]
     StartRaft(#[from] StartRaftError),
     #[error(transparent)]
     InitialMembers(#[from] InitialMembersError<TypeConfig>),
@@ -35,35 +31,23 @@ enum JoinClusterError {
     Task(#[from] tokio::task::JoinError),
 }
 
-impl JoinClusterError {
-    fn into_fatal(self) -> FatalError {
-        match self {
-            Self::StartCheck(StartCheckError::Rejected(rejection)) => FatalError::DiskRejected(rejection),
-            other => FatalError::Other(other.to_string()),
-        }
-    }
-}
-
-/// Runs until the node stops or fails, or until the cluster refuses it.
+/// Runs until the node stops, fails or distrusts its disk.
 pub(crate) async fn run(inner: Arc<Inner>) {
     let context = &inner.context;
-    let bootstrapper = Bootstrapper {
-        identity: inner.membership.node_identity(),
-        peers: context.config.peers.clone(),
-        addr: context.advertise_addr.clone(),
-        state: inner.membership.bootstrap_state.clone(),
-        net: PeerCalls { context: context.clone() },
-        call_timeout: CALL_TIMEOUT,
-        waiting: context.waiting.clone(),
-    };
+    let bootstrapper = inner.membership.bootstrapper();
     let mut rng = StdRng::from_rng(&mut rand::rng());
     // After a start on a full disk, the log opens later.
     if context.stopping.run_until_cancelled(inner.storage.log_opened.wait()).await.is_none() {
         return;
     }
-    let outcome = context.stopping.run_until_cancelled(run_as_member(&inner, &bootstrapper, &mut rng)).await;
-    if let Some(Err(error)) = outcome {
-        context.fail(error.into_fatal());
+    tokio::select! {
+        biased;
+        () = context.stopping.cancelled() => {}
+        _ = context.untrusted_disk.wait() => {}
+        Err(error) = run_as_member(&inner, &bootstrapper, &mut rng) => match error {
+            JoinClusterError::StartCheck(StartCheckError::Untrusted(disk)) => context.distrust_disk(disk),
+            error => context.fail(FatalError::Other(error.to_string())),
+        },
     }
 }
 
@@ -88,7 +72,7 @@ async fn run_as_member(
 }
 
 /// Asks for a promotion whenever this node is a learner. A voter becomes a learner again if the log entry that promoted
-/// it is truncated. Returns `Ok` only if the cluster refuses this node for good.
+/// it is truncated. Returns only after an error.
 async fn stay_voter(
     inner: &Inner,
     bootstrapper: &Bootstrapper<PeerCalls, IdentityFiles>,
@@ -99,34 +83,21 @@ async fn stay_voter(
     // The local membership may be outdated, so the role that the cluster has reported is considered too.
     let mut needs_promotion = bootstrapped.is_learner;
     loop {
-        if may_rejoin(inner) {
-            needs_promotion = bootstrapper.ask_to_return(bootstrapped.cluster_id).await;
+        if inner.membership.removal_reason().is_some() {
+            needs_promotion = inner.membership.is_wanted() && bootstrapper.ask_to_return(bootstrapped.cluster_id).await;
+        } else if let Some(metrics) = inner.context.metrics() {
+            needs_promotion |= must_become_voter(&current_members(&metrics), bootstrapped.node_id, is_initial_member);
         }
-        let members = inner.context.metrics().map(|metrics| current_members(&metrics));
-        needs_promotion |=
-            members.is_some_and(|members| must_become_voter(&members, bootstrapped.node_id, is_initial_member));
         if needs_promotion {
             match bootstrapper.become_voter(bootstrapped.cluster_id, rng).await {
                 Ok(()) => needs_promotion = false,
                 // A refused node isn't ready, but keeps answering lookups.
-                Err(BootstrapError::Refused(why)) => {
-                    inner.membership.mark_removed(why);
-                    if !may_rejoin(inner) {
-                        return Ok(());
-                    }
-                }
+                Err(BootstrapError::Refused(why)) => inner.membership.mark_removed(why),
                 Err(error) => return Err(error),
             }
         }
         tokio::time::sleep(inner.context.config.timing.election_max).await;
     }
-}
-
-/// True if this node was removed while it was stopped, and `--members` lists it again. A node that was removed while
-/// it ran never undoes its removal.
-fn may_rejoin(inner: &Inner) -> bool {
-    let has_never_caught_up = inner.context.stale_ms() >= UNKNOWN_STALE_MS;
-    inner.membership.removal_reason().is_some() && has_never_caught_up && inner.membership.is_wanted()
 }
 
 async fn start_raft(inner: &Inner, bootstrapped: &Bootstrapped) -> Result<Raft, JoinClusterError> {
@@ -139,29 +110,8 @@ async fn start_raft(inner: &Inner, bootstrapped: &Bootstrapped) -> Result<Raft, 
             feature_max: context.config.feature_max,
         })
     });
-    if let Some(purged_up_to) = storage.missing_snapshot {
-        storage.restore_from_peer(me, purged_up_to).await.map_err(JoinClusterError::FetchSnapshot)?;
-    }
     let committed = storage.log.store().state().committed.map_or(0, |pos| pos.index);
     let raft = storage.start_raft(me.clone()).await?;
     inner.health.raft_started(committed);
     Ok(raft)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_rejected_disk_keeps_its_kind_and_its_message() {
-        let dir = tempfile::tempdir().expect("no temporary directory");
-        let node = crate::suite::started(dir.path()).await;
-        let context = &node.inner.context;
-        let rejection = context.disk_rejection("n1", "it is outdated");
-        context.fail(JoinClusterError::StartCheck(rejection.into()).into_fatal());
-        let error = node.failed().await;
-        assert!(matches!(error, FatalError::DiskRejected(_)), "{error:?}");
-        assert!(error.to_string().starts_with("n1 rejects this node's data directory: it is outdated. "), "{error}");
-        node.stop().await;
-    }
 }

@@ -18,6 +18,7 @@ mod listing;
 pub(crate) mod live_channel;
 pub(crate) mod peer_server;
 pub(crate) mod recovery;
+mod rejoin;
 mod report_warnings;
 pub(crate) mod silent_engines;
 pub(crate) mod start;
@@ -174,7 +175,7 @@ impl Node {
     /// Returns the deltas if this node doesn't expect to commit them promptly, or has too many such writes. The caller
     /// then passes them to [`Node::submit`].
     pub fn submit_early(&self, deltas: Vec<Delta>) -> Result<EarlyAck, Vec<Delta>> {
-        if self.inner.membership.removal_reason().is_some() {
+        if self.check_not_removed().is_err() {
             return Err(deltas);
         }
         // `Node::stop` takes this lock before it drains the queues, so it can't miss a write that is accepted here.
@@ -233,9 +234,10 @@ impl Node {
         self.inner.write.propose(command, deadline).await
     }
 
-    /// Rejects a write if this node was removed from its cluster.
+    /// Rejects a write if this node was removed from its cluster, or has left it because of its disk.
     fn check_not_removed(&self) -> Result<(), SubmitError> {
-        match self.inner.membership.removal_reason() {
+        let disk_problem = self.inner.context.untrusted_disk.get().map(|disk| disk.reason.clone());
+        match disk_problem.or_else(|| self.inner.membership.removal_reason()) {
             Some(reason) => Err(Unavailable::NotReplicating { status: reason }.into()),
             None => Ok(()),
         }

@@ -4,8 +4,7 @@
 
 use crate::consensus::instance::{Raft, RunningRaft};
 use crate::consensus::no_space::no_space_status;
-use crate::context::fatal_error::FatalError;
-use crate::disk::snapshot_fetch::SnapshotStream;
+use crate::context::untrusted_disk::UntrustedDisk;
 use crate::election::task::{VoteKind, answer_probe, answer_vote};
 use crate::entry_codec;
 use crate::node::apply_backlog::ApplyBacklog;
@@ -24,7 +23,7 @@ use parking_lot::Mutex;
 use prefixd_net::tls::remote_addr;
 use prefixd_proto::node as wire;
 use prefixd_proto::node::node_server::{Node, NodeServer};
-use prefixd_storage::{LogPos, RejoinHelp};
+use prefixd_storage::LogPos;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::time::Instant;
@@ -98,7 +97,7 @@ impl NodeService {
         Ok(raft)
     }
 
-    /// Checks and converts an append request. Fails this node if the request shows that its log has diverged.
+    /// Checks and converts an append request. Distrusts the disk if the request shows that its log has diverged.
     fn admit_append(
         &self,
         request: wire::AppendEntriesRequest,
@@ -121,7 +120,7 @@ impl NodeService {
         let own_vote = self.node.storage.log.store().state().vote;
         if own_vote.is_none_or(|own| vote_term >= own.term) {
             for leader_entry in prev_log_id.iter().chain(&leader_commit) {
-                self.fail_if_diverged(log_pos(leader_entry));
+                self.distrust_if_diverged(log_pos(leader_entry));
             }
         }
         Ok((raft, AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }))
@@ -140,23 +139,20 @@ impl NodeService {
         }
     }
 
-    /// Fails this node if `leader_entry` has the index of the last applied entry, but another term. The
+    /// Distrusts the disk if `leader_entry` has the index of the last applied entry, but another term. The
     /// two logs then have different histories.
-    fn fail_if_diverged(&self, leader_entry: LogPos) {
+    fn distrust_if_diverged(&self, leader_entry: LogPos) {
         let context = &self.node.context;
         let applied = context.state.published.summary().applied;
         if let Some(applied) = applied
             && leader_entry.index == applied.index
             && leader_entry.term != applied.term
         {
-            context.fail(FatalError::Other(format!(
-                "the leader has log entry {} of term {}, but this node applied one of term {}: its data directory \
-                 is not a copy of this cluster's log. {}",
-                applied.index,
-                leader_entry.term,
-                applied.term,
-                RejoinHelp(&context.config.data_dir)
-            )));
+            let reason = format!(
+                "the leader has log entry {} of term {}, but this node applied one of term {}",
+                applied.index, leader_entry.term, applied.term
+            );
+            context.distrust_disk(UntrustedDisk { reason, cluster_id: context.identity.get().map(|me| me.cluster_id) });
         }
     }
 
@@ -287,18 +283,6 @@ impl Node for NodeService {
         self.admit(request.get_ref().header.as_ref())?;
         let node = crate::node::Node { inner: Arc::clone(&self.node) };
         live_channel::serve_activity(node).await.map(Response::new)
-    }
-
-    type FetchSnapshotStream = SnapshotStream;
-
-    async fn fetch_snapshot(
-        &self,
-        request: Request<wire::FetchSnapshotRequest>,
-    ) -> Result<Response<SnapshotStream>, Status> {
-        let request = request.into_inner();
-        let raft = self.admit(request.header.as_ref())?;
-        let caller = request.header.ok_or_else(|| invalid_field("header"))?.from;
-        self.node.storage.serve_snapshot(&raft, caller, request.at_least).await.map(Response::new)
     }
 
     async fn transfer_leader(

@@ -61,8 +61,9 @@ impl Node {
         if request.confirmed {
             self.inner.recovery_request.send_replace(Some(request.lost));
         }
-        // Nodes that run with a new disk are waiting to join the recovered cluster.
-        let waiting_nodes = liveness.values().filter(|state| **state == PeerLiveness::DiskLost).count() as u32;
+        // All nodes that run will join the recovered cluster.
+        let is_running = |state: &&PeerLiveness| matches!(state, PeerLiveness::Alive | PeerLiveness::DiskLost);
+        let waiting_nodes = liveness.values().filter(is_running).count() as u32;
         Ok(RecoverResponse { assessment, waiting_nodes })
     }
 
@@ -89,8 +90,7 @@ impl Node {
         let tls = config.tls.as_ref().map(|tls| Arc::clone(&tls.client));
         let liveness = disk.ask_members(&config.peers, lost_voters, tls).await?;
         require_lost_quorum(disk.assess(&liveness))?;
-        let cluster_id = rand::random_range(1..=u128::MAX);
-        Ok(tokio::task::spawn_blocking(move || disk.recover(cluster_id)).await??)
+        Ok(tokio::task::spawn_blocking(move || disk.recover()).await??)
     }
 }
 

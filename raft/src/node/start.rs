@@ -8,8 +8,8 @@ use crate::context::{Context, ContextParts};
 use crate::disk::deferred_open::log_or_placeholder;
 use crate::disk::error::OpenDiskError;
 use crate::disk::log_callbacks::LogCallbacks;
-use crate::disk::open::{OpenedDisk, open_disk};
-use crate::disk::storage::{Gauge, Latch, SnapshotRepairCounts, Storage};
+use crate::disk::open::{OpenedDisk, open_unless_damaged};
+use crate::disk::storage::{Gauge, Latch, Storage};
 use crate::disk::{space_monitor, standalone};
 use crate::health::state::Health;
 use crate::membership::state::MembershipState;
@@ -104,7 +104,7 @@ async fn open_data_dir(
     }
     let config = config.clone();
     let callbacks = callbacks.clone();
-    tokio::task::spawn_blocking(move || open_disk(&config, &callbacks, hash_seed)).await?
+    tokio::task::spawn_blocking(move || open_unless_damaged(&config, &callbacks, hash_seed)).await?
 }
 
 fn check_peers(config: &NodeConfig) -> Result<(), StartError> {
@@ -126,7 +126,7 @@ fn assemble(
     hash_seed: u64,
     log_callbacks: LogCallbacks,
 ) -> Result<Inner, StartError> {
-    let OpenedDisk { identity, bootstrap_state, log, snapshots, loaded } = opened;
+    let OpenedDisk { identity, bootstrap_state, log, snapshots, loaded, damage } = opened;
     let disk_space = log_callbacks.disk_space.clone();
     let fatal_error = log_callbacks.fatal_error.clone();
     let log = log_or_placeholder(log, &disk_space);
@@ -139,6 +139,9 @@ fn assemble(
     let state = ApplyHandle::start(loaded.state, &config.limits, on_panic).map_err(StartError::ApplyThread)?;
     let advertise_addr = config.advertise_addr.clone().unwrap_or(bound_addr);
     let context = Arc::new(Context::new(ContextParts { config, advertise_addr, state, disk_space, fatal_error }));
+    if let Some(damage) = damage {
+        context.distrust_disk(damage);
+    }
     load_disk_history(&context, bootstrap_state.state().cluster_id);
     let membership = Arc::new(MembershipState::new(context.clone(), bootstrap_state));
     let write = Arc::new(WritePath::start(context.clone()));
@@ -150,8 +153,7 @@ fn assemble(
         log_callbacks,
         log_opened,
         snapshots: Arc::new(snapshots),
-        missing_snapshot: loaded.missing_up_to,
-        snapshot_repairs: SnapshotRepairCounts { set_aside: loaded.set_aside_count.into(), ..Default::default() },
+        snapshots_set_aside: loaded.set_aside_count,
         receive_lock: tokio::sync::Mutex::default(),
         hash_seed,
         highest_committed: AtomicU64::default(),

@@ -1,19 +1,22 @@
 //! Checks a member's data directory with its peers before it takes part in Raft. The directory, or *disk*, is
-//! identified by its node id. It must not be an outdated copy, and no other process may be running with a copy of it.
+//! identified by its node id. It must not be an outdated copy or belong to a replaced cluster, and no other process may
+//! be running with a copy of it.
 
 use crate::context::Context;
-use crate::context::fatal_error::DiskRejected;
+use crate::context::untrusted_disk::UntrustedDisk;
 use crate::entry_codec;
+use crate::member::Member;
 use crate::membership::other_cluster::detect_other_cluster;
+use crate::membership::rejoin::detect_replacement;
+use crate::membership::removal::PeerView;
 use crate::node::Inner;
 use crate::runtime::blocking;
 use crate::types::{Membership, Payload, members_of};
 use futures::StreamExt;
 use prefixd_proto::node::PeerStatusResponse;
-use prefixd_storage::{LogStore, RejoinHelp};
+use prefixd_storage::LogStore;
 use std::collections::BTreeMap;
 use std::io;
-use std::path::PathBuf;
 use std::time::Duration;
 
 /// Interval of the checks while the peers form another cluster.
@@ -26,17 +29,21 @@ const READ_BYTES: usize = 8 << 20;
 pub(crate) enum StartCheckError {
     #[error("the log can't be read: {0}")]
     ReadLog(#[source] io::Error),
-    #[error("another process runs with a copy of this data directory, as {name}. {}", RejoinHelp(data_dir))]
-    CopyInUse { name: String, data_dir: PathBuf },
-    #[error(transparent)]
-    Rejected(#[from] DiskRejected),
+    #[error(
+        "another process runs with a copy of this data directory, as {name}: start this node with another name and an \
+         empty data directory"
+    )]
+    CopyInUse { name: String },
+    #[error("{}", .0.reason)]
+    Untrusted(UntrustedDisk),
 }
 
 /// Returns once this node may start Raft with its data directory. Peers that don't answer are ignored, so that a whole
 /// cluster can restart. Waits while most peers form another cluster.
 pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_id: u64) -> Result<(), StartCheckError> {
     let context = &inner.context;
-    let addrs = member_addrs(inner).await.map_err(StartCheckError::ReadLog)?;
+    let members = stored_members(inner).await.map_err(StartCheckError::ReadLog)?;
+    let addrs = context.node_addrs(&members);
     // Once the peers have seen this start, they reject every other copy of the disk. First check this member's own
     // address, so that a copy can't displace a running node.
     if let Some(own_addr) = addrs.get(&context.config.node_name)
@@ -48,7 +55,10 @@ pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_i
     context.peer_statuses.present_disk(cluster_id, disk);
     let mut logged_reason = None;
     loop {
-        check_with_peers(context, node_id, addrs.clone()).await?;
+        let views = check_with_peers(context, cluster_id, node_id, addrs.clone()).await?;
+        if let Some(replaced) = detect_replacement(cluster_id, &members, &views) {
+            return Err(StartCheckError::Untrusted(replaced));
+        }
         let Some(reason) = detect_other_cluster(cluster_id, &inner.membership.listed_peer_views()) else {
             context.waiting.send_replace(None);
             // Clear `is_starting`: the vote and the log are about to advance, so the peers must stop checking them.
@@ -64,21 +74,24 @@ pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_i
     }
 }
 
-/// Fails if a peer rejects the disk `node_id`, or runs with a copy of it.
+/// Returns the views of the peers that answer. Fails if a peer rejects the disk `node_id`, or runs with a copy of it.
 async fn check_with_peers(
     context: &Context,
+    cluster_id: u128,
     node_id: u64,
     addrs: BTreeMap<String, String>,
-) -> Result<(), StartCheckError> {
+) -> Result<Vec<PeerView>, StartCheckError> {
+    let mut views = Vec::new();
     let mut answers = context.peer_statuses.ask_all(addrs);
     while let Some((name, answer)) = answers.next().await {
         let Ok(status) = answer else { continue };
         if !status.disk_rejection.is_empty() {
-            return Err(context.disk_rejection(&name, &status.disk_rejection).into());
+            return Err(StartCheckError::Untrusted(UntrustedDisk::outdated(cluster_id, &name, &status.disk_rejection)));
         }
         check_not_a_copy(context, node_id, &name, &status)?;
+        views.extend(PeerView::from_status(&name, &status));
     }
-    Ok(())
+    Ok(views)
 }
 
 /// Fails if `status` comes from another process that also has the disk `node_id`.
@@ -89,25 +102,19 @@ fn check_not_a_copy(
     status: &PeerStatusResponse,
 ) -> Result<(), StartCheckError> {
     if status.node_id == node_id && status.start_id != context.start_id {
-        return Err(StartCheckError::CopyInUse { name: name.to_owned(), data_dir: context.config.data_dir.clone() });
+        return Err(StartCheckError::CopyInUse { name: name.to_owned() });
     }
     Ok(())
 }
 
-/// Addresses of the listed peers and of the members on disk, by name. This node is one of them. A listed address
-/// takes precedence.
-async fn member_addrs(inner: &Inner) -> io::Result<BTreeMap<String, String>> {
+/// Returns the latest members that this disk knows.
+async fn stored_members(inner: &Inner) -> io::Result<Vec<Member>> {
     let context = &inner.context;
     let log = inner.storage.log.store();
     let summary = context.state.published.summary();
     let first_unapplied = summary.applied.map_or(0, |pos| pos.index + 1);
     let membership = blocking(move || last_membership(&*log, first_unapplied, summary.membership)).await?;
-    let members = members_of(&membership).into_iter().map(|member| {
-        let addr = context.dialer.addr(&member.name, &member.addr);
-        (member.name, addr)
-    });
-    let listed = context.config.peers.iter().map(|peer| (peer.name.clone(), peer.addr.clone()));
-    Ok(members.chain(listed).filter(|(_, addr)| !addr.is_empty()).collect())
+    Ok(members_of(&membership))
 }
 
 /// Returns the last membership in the log from `first_index` on, or else `applied`. Blocks.

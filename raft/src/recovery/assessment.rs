@@ -1,8 +1,9 @@
 //! Decides whether `recover` may turn a disk into a cluster of its own. Does no IO.
 //!
-//! A recovery loses everything that only other disks hold, and no other disk of the old cluster can join the new one.
+//! A recovery loses everything that only other disks hold, and the new cluster replaces the old one for good.
 //! So it is allowed only when a quorum is lost for good.
 
+use crate::cluster_id::replaces;
 use crate::member::{Member, quorum};
 use prefixd_storage::LogPos;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +18,7 @@ pub enum PeerLiveness {
     Alive,
     /// Answers with a disk of this cluster whose log is more recent.
     Ahead,
-    /// Answers with an empty or a different disk.
+    /// Answers with an empty, a different or an untrusted disk.
     DiskLost,
     /// Answers as a member of another cluster.
     InOtherCluster(u128),
@@ -42,6 +43,7 @@ impl PeerLiveness {
     /// State of a member at whose address the disk `found` answers.
     pub(crate) fn of_answer(own: DiskPosition, member: &Member, found: DiskPosition) -> Self {
         match found.cluster_id {
+            Some(other) if own.cluster_id.is_some_and(|own| replaces(own, other)) => Self::DiskLost,
             Some(other) if Some(other) != own.cluster_id => Self::InOtherCluster(other),
             Some(_) if found.last > own.last => Self::Ahead,
             // This includes a founding member that has promised to join the cluster, but hasn't stored its id yet.
@@ -61,7 +63,7 @@ impl PeerLiveness {
 pub enum RecoveryAssessment {
     /// The disk has no data of a cluster, or is its only voter. The operator can't override this.
     Pointless(String),
-    /// A quorum may be alive, or another disk is better. Proceeds only if the operator insists on a second cluster.
+    /// A quorum may be alive, or another disk is better. Proceeds only if the operator insists.
     Unsafe(String),
     /// The quorum is lost. Proceeds if the operator confirms; the text says what is lost.
     Lost(String),
@@ -109,7 +111,7 @@ pub fn assess(
         let advice = if is_any_not_responding { CERTIFICATE_ADVICE } else { "" };
         return RecoveryAssessment::Unsafe(format!(
             "cluster {cluster_id:032x} has a quorum together with this node ({described}; {needed} of {} voters \
-             needed): run this node with `prefixd serve` instead. Recovering it would create a second cluster{advice}",
+             needed): run this node with `prefixd serve` instead. Recovering it would replace that cluster{advice}",
             voters.len(),
         ));
     }
@@ -134,8 +136,8 @@ pub fn assess(
     let role = describe_role(own);
     RecoveryAssessment::Lost(format!(
         "cluster {cluster_id:032x} needs {needed} of {} voters ({described}); this disk is {role}. Data that exists \
-         only on the lost disks will be lost, and other disks of this cluster must be emptied before they can join the \
-         new one",
+         only on the lost disks will be lost. A recovery is final: all other nodes move their files aside and join \
+         the new cluster, even if the lost disks return with newer data",
         voters.len()
     ))
 }
@@ -176,7 +178,7 @@ fn objection(name: &str, state: PeerLiveness) -> Option<String> {
     match state {
         PeerLiveness::Ahead => Some(format!("{name} has newer data: recover that node instead")),
         PeerLiveness::InOtherCluster(_) => {
-            Some(format!("{name} {described}: if that node was recovered, start this one with an empty data directory"))
+            Some(format!("{name} {described}: if that node was recovered, this one joins it as soon as it runs"))
         }
         PeerLiveness::NotResponding => {
             Some(format!("{name} {described}: it may be recovering itself, so wait for it or stop it"))

@@ -5,10 +5,12 @@
 //! the new one is complete, and the next run or start does the rest. [`crate::recovery::assessment`] tells whether a
 //! recovery is advisable.
 
+use crate::cluster_id;
 use crate::config::Peer;
 use crate::entry_codec;
 use crate::member::Member;
 use crate::recovery::assessment::{DiskPosition, PeerLiveness, RecoveryAssessment, assess};
+use crate::runtime::wall_us;
 use crate::state::apply_thread::{AppliedState, SnapshotPoint};
 use crate::state::snapshot_codec::{self, log_set_aside};
 use crate::state::snapshot_load::{MissingSnapshot, load_snapshot};
@@ -18,8 +20,8 @@ use crate::types::{MemberNode, Payload, cluster_id_from_wire, members_of, pos_fr
 use prefixd_index::SnapshotAborted;
 use prefixd_net::tls::ClientTls;
 use prefixd_storage::{
-    CodecError, DataDir, DataDirError, Identity, IdentityError, LogError, LogOptions, LogPos, LogStore, Promise,
-    RedbLog, SnapshotError, SnapshotStore, Vote,
+    CodecError, DataDir, DataDirError, Identity, IdentityError, LogError, LogOptions, LogPos, LogRecord, LogStore,
+    Promise, RedbLog, SnapshotError, SnapshotStore, Vote, identity_path,
 };
 use std::collections::BTreeMap;
 use std::io;
@@ -159,7 +161,7 @@ impl SurvivingDisk {
     /// # Errors
     /// The directory is in use or contains no node, or its log or snapshots are damaged.
     pub fn open(data_dir: &Path) -> Result<SurvivingDisk, RecoverError> {
-        if !data_dir.join("identity").is_file() {
+        if !identity_path(data_dir).is_file() {
             return Err(RecoverError::NoIdentity(data_dir.to_owned()));
         }
         let dir = DataDir::open(data_dir).map_err(|error| match error {
@@ -217,11 +219,16 @@ impl SurvivingDisk {
         assess(self.identity.cluster_id, self.identity.node_id, &self.members, liveness)
     }
 
-    /// Makes the disk the only member of the new cluster `cluster_id`. Durable on return. Blocks.
+    /// Makes the disk the only member of a new cluster, which replaces its old cluster. Durable on return. Blocks.
     ///
     /// # Errors
     /// The disk can't be written, or does not read back what was written.
-    pub fn recover(mut self, cluster_id: u128) -> Result<Recovered, RecoverError> {
+    pub fn recover(self) -> Result<Recovered, RecoverError> {
+        let old = self.identity.cluster_id.ok_or(RecoverError::EmptyLog)?;
+        self.recover_as(cluster_id::generate_recovered(old, wall_us(), &mut rand::rng()))
+    }
+
+    fn recover_as(mut self, cluster_id: u128) -> Result<Recovered, RecoverError> {
         let snapshot_pos = self.write_snapshot(cluster_id)?;
         self.change_identity(cluster_id)?;
         self.drop_old_cluster(snapshot_pos)?;
@@ -272,10 +279,7 @@ impl SurvivingDisk {
     /// Replaces the old cluster's vote, purges its log and deletes its snapshots. The node can start even if this is
     /// interrupted.
     fn drop_old_cluster(&self, snapshot_pos: LogPos) -> Result<(), RecoverError> {
-        let voted_term = self.log.state().vote.map_or(0, |vote| vote.term);
-        let term = voted_term.max(snapshot_pos.term) + 1;
-        let vote = Vote { term, voted_for: Some(self.identity.node_id), committed: false };
-        self.log.save_vote(vote)?;
+        self.log.save_vote(first_vote(self.identity.node_id, self.log.state().vote, snapshot_pos))?;
         self.log.purge(snapshot_pos)?;
         self.log.save_committed(Some(snapshot_pos));
         self.log.close()?;
@@ -344,24 +348,36 @@ fn replay(log: &RedbLog, state: &mut AppliedState) -> Result<(), RecoverError> {
             return Err(RecoverError::IncompleteLog(last.index));
         }
         for stored in records {
-            let pos = stored.pos;
-            match entry_codec::decode_record(stored)?.payload {
-                Payload::Blank => {}
-                Payload::Normal(proposal) => {
-                    let stamped = entry_codec::decode_command(&proposal.0)
-                        .map_err(|source| RecoverError::UnreadableCommand { index: pos.index, source })?;
-                    state.index.apply(pos.index, &stamped);
-                }
-                Payload::Membership(membership) => {
-                    state.membership = membership;
-                    state.membership_at = Some(pos);
-                }
-            }
-            state.applied = Some(pos);
-            next = pos.index + 1;
+            next = stored.pos.index + 1;
+            apply_record(state, stored)?;
         }
     }
     Ok(())
+}
+
+/// Applies one log record, committed or not.
+pub(crate) fn apply_record(state: &mut AppliedState, stored: LogRecord) -> Result<(), RecoverError> {
+    let pos = stored.pos;
+    match entry_codec::decode_record(stored)?.payload {
+        Payload::Blank => {}
+        Payload::Normal(proposal) => {
+            let stamped = entry_codec::decode_command(&proposal.0)
+                .map_err(|source| RecoverError::UnreadableCommand { index: pos.index, source })?;
+            state.index.apply(pos.index, &stamped);
+        }
+        Payload::Membership(membership) => {
+            state.membership = membership;
+            state.membership_at = Some(pos);
+        }
+    }
+    state.applied = Some(pos);
+    Ok(())
+}
+
+/// Returns the vote with which a recovered node starts. Its term follows all terms that the disk has seen.
+pub(crate) fn first_vote(node_id: u64, old_vote: Option<Vote>, snapshot_pos: LogPos) -> Vote {
+    let voted_term = old_vote.map_or(0, |vote| vote.term);
+    Vote { term: voted_term.max(snapshot_pos.term) + 1, voted_for: Some(node_id), committed: false }
 }
 
 /// True if a connection can be opened.

@@ -54,9 +54,11 @@ impl bootstrap_state::Disk for SimFiles {
             assert_eq!(disk.cluster_id, None, "a member adopts a cluster");
             disk.cluster_id = Some(cluster_id);
         });
-        if self.disk.cluster_id().is_some() {
+        let recovered = self.world.recovered.lock().unwrap().clone();
+        if self.disk.cluster_id().is_some() && !recovered.contains_key(&cluster_id) {
             self.world.count("cluster adopted", self.disk.node, (0, 0));
-            let clusters = self.world.clusters();
+            let mut clusters = self.world.clusters();
+            clusters.retain(|id| !recovered.contains_key(id));
             self.world.check(Invariant::OneCluster, clusters.len() <= 1, || {
                 format!("node {} adopts cluster {cluster_id:032x}, now there are {clusters:x?}", self.disk.node)
             });
@@ -95,7 +97,7 @@ impl SimPeers {
 
 impl Peers for SimPeers {
     async fn status(&self, peer: &Peer) -> Result<PeerAnswer, AskError> {
-        self.call(peer, |process| Some(ready(process.status()))).await
+        self.call(peer, |process| (!process.has_untrusted_disk).then(|| ready(process.status()))).await
     }
 
     async fn promise(&self, peer: &Peer, promise: &Promise) -> Result<PromiseAnswer, AskError> {

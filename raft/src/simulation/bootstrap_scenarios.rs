@@ -3,16 +3,15 @@
 
 use crate::config::BootstrapMode;
 use crate::member::quorum;
-use crate::recovery::assessment::{DiskPosition, PeerLiveness, RecoveryAssessment, assess};
+use crate::recovery::assessment::{PeerLiveness, RecoveryAssessment};
+use crate::simulation::executor;
 use crate::simulation::process::{crash, crash_for, lose_disk, start};
+use crate::simulation::recoveries::assess_node;
 use crate::simulation::run::{run, same_peers};
 use crate::simulation::tests::{for_each, seeds};
 use crate::simulation::world::{Conditions, EventCounts, Invariant, RunOptions, World};
-use crate::simulation::{executor, hosts};
-use crate::types::current_members;
-use openraft::async_runtime::watch::WatchReceiver;
 use rand::RngExt;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -154,21 +153,8 @@ async fn recover(world: &Arc<World>) {
 
 /// Checks that no running node would accept `prefixd ctl recover` unless the quorum is lost.
 fn assess_recoveries(world: &World) {
-    let position = |node_id| {
-        let disk = world.disk(node_id);
-        DiskPosition { cluster_id: disk.cluster_id(), node_id, last: disk.log(|log| log.last()) }
-    };
     for node in world.nodes() {
-        let members = current_members(&node.raft().metrics().borrow_watched());
-        let mut liveness = BTreeMap::new();
-        for member in members.iter().filter(|member| member.node_id != node.id) {
-            let host = hosts::by_name(&member.name);
-            let is_reachable = |id: &u64| world.process(*id).is_some() && !world.link(node.disk.host, host).is_cut;
-            if let Some(found) = world.hosts.disk_of(host).filter(is_reachable) {
-                liveness.insert(member.node_id, PeerLiveness::of_answer(position(node.id), member, position(found)));
-            }
-        }
-        if let RecoveryAssessment::Lost(why) = assess(Some(node.cluster_id), node.id, &members, &liveness) {
+        if let RecoveryAssessment::Lost(why) = assess_node(world, &node, PeerLiveness::Unknown) {
             world.count("recovery allowed", node.id, (0, 0));
             world.check(Invariant::Recovery, is_quorum_lost(world), || format!("{why}: {}", describe(world)));
         }
@@ -190,7 +176,7 @@ fn is_quorum_lost(world: &World) -> bool {
     !has_majority || !disks.iter().any(knows_members)
 }
 
-fn describe(world: &World) -> String {
+pub(super) fn describe(world: &World) -> String {
     let mut text = format!("voters {:x?}", world.checker.lock().unwrap().voter_sets());
     for id in world.hosts.disks() {
         let waiting_for = world.process(id).map(|process| process.waiting_for());

@@ -12,7 +12,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use prefixd_index::command::{Batch, Command, StampedCommand};
 use prefixd_index::delta::{Delta, EventKind};
 use prefixd_index::{LookupRequest, LookupScratch, Prompt, RankConfig};
-use prefixd_storage::LogPos;
+use prefixd_storage::{LogPos, LogRecord};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -58,6 +58,8 @@ pub(super) struct Checker {
     limits: Limits,
     /// Term and hash of each committed entry.
     committed: BTreeMap<u64, (u64, u64)>,
+    /// The committed commands, from which the model of a recovered cluster is built.
+    commands: BTreeMap<u64, StampedCommand>,
     digests: BTreeMap<u64, u128>,
     /// Cluster time after each index.
     times: BTreeMap<u64, u64>,
@@ -105,6 +107,25 @@ impl Checker {
                 promise.iter().flat_map(|promise| promise.founders()).map(|founder| founder.node_id).collect();
             *self = Self { cluster_id: Some(cluster_id), founders, ..Self::default() };
         }
+    }
+
+    /// Returns the checker for a cluster that starts at `at`. The recovered disk had the committed log before `tail`.
+    pub(super) fn recovered(&self, world: &World, tail: &[LogRecord], at: LogPos, membership: Membership) -> Self {
+        let mut commands = self.commands.clone();
+        commands.split_off(&tail.first().map_or(at.index, |record| record.pos.index));
+        for record in tail {
+            if let Ok(stamped) = entry_codec::decode_command(&record.body) {
+                commands.insert(record.pos.index, stamped);
+            }
+        }
+        let mut recovered = Self::default();
+        for (index, stamped) in &commands {
+            recovered.apply(world, *index, stamped);
+        }
+        recovered.commands = commands;
+        recovered.committed.insert(at.index, (at.term, 0));
+        recovered.memberships.insert(at.index, membership);
+        recovered
     }
 
     /// The last index that any node has applied.
@@ -170,6 +191,7 @@ impl Checker {
         self.committed.insert(pos.index, entry);
         if let Ok(stamped) = entry_codec::decode_command(body) {
             self.apply(world, pos.index, &stamped);
+            self.commands.insert(pos.index, stamped);
         }
     }
 
@@ -459,7 +481,8 @@ pub(super) async fn run(world: Arc<World>, clients: u64) {
     for interval in 1u64.. {
         executor::sleep(INTERVAL).await;
         for node in world.nodes() {
-            let mut checker = world.checker.lock().unwrap();
+            let checker = world.checker_of(node.cluster_id);
+            let mut checker = checker.lock().unwrap();
             let (state, term, positions) = {
                 let metrics = node.raft().metrics();
                 let metrics = metrics.borrow_watched();

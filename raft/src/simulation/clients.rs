@@ -90,7 +90,8 @@ fn submit(
     operation: &Operation,
 ) -> Option<impl Future<Output = bool> + Send + 'static + use<>> {
     let queues = node.ingest_queues.get()?;
-    let id = world.checker.lock().unwrap().issue(client, node.group, queues.early_acks().lost_blocks());
+    let checker = world.checker_of(node.cluster_id);
+    let id = checker.lock().unwrap().issue(client, node.group, queues.early_acks().lost_blocks());
     let (deltas, withdrawal) = PendingDelta::of_caller(deltas(client, id, operation));
     let submitted = queues.submit(deltas);
     let (world, node) = (world.clone(), node.id);
@@ -100,7 +101,7 @@ fn submit(
         match submitted.await {
             Ok(index) => {
                 world.count("acknowledged", node, (id, index));
-                world.checker.lock().unwrap().acknowledge(&world, id, index);
+                checker.lock().unwrap().acknowledge(&world, id, index);
                 true
             }
             Err(_) => {
@@ -116,7 +117,8 @@ fn submit(
 fn submit_early(world: &Arc<World>, node: &Arc<Node>, client: u64, operation: &Operation) -> bool {
     let Some(queues) = node.ingest_queues.get() else { return false };
     let lost_before = queues.early_acks().lost_blocks();
-    let id = world.checker.lock().unwrap().issue(client, node.group, lost_before);
+    let checker = world.checker_of(node.cluster_id);
+    let id = checker.lock().unwrap().issue(client, node.group, lost_before);
     let accepted_at = node.now();
     let Ok(ack) = queues.try_submit_early(deltas(client, id, operation), accepted_at) else {
         world.count("no early acknowledgment", node.id, (id, 0));
@@ -124,7 +126,7 @@ fn submit_early(world: &Arc<World>, node: &Arc<Node>, client: u64, operation: &O
     };
     let is_report = matches!(operation, Operation::Add(_));
     world.count(if is_report { "report queued" } else { "acknowledged early" }, node.id, (id, 0));
-    world.checker.lock().unwrap().acknowledge_early(id);
+    checker.lock().unwrap().acknowledge_early(id);
     let world = world.clone();
     let watched = node.clone();
     node.spawn(async move {
@@ -132,7 +134,7 @@ fn submit_early(world: &Arc<World>, node: &Arc<Node>, client: u64, operation: &O
         while !early_acks.is_settled(ack) {
             executor::sleep(Duration::from_millis(100)).await;
         }
-        if world.checker.lock().unwrap().is_applied(id) {
+        if checker.lock().unwrap().is_applied(id) {
             return;
         }
         world.count(if is_report { "report lost" } else { "removal lost" }, watched.id, (id, 0));

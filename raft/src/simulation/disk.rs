@@ -15,6 +15,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::ops::Range;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
@@ -161,6 +162,8 @@ pub(super) struct Disk {
     pub(super) host: u64,
     /// The identity file and the promise file.
     pub(super) membership: Mutex<DiskState>,
+    /// True if no process can open the log.
+    pub(super) is_damaged: AtomicBool,
     state: Mutex<State>,
     work: Notify,
 }
@@ -172,7 +175,14 @@ fn rank(vote: &Vote) -> (u64, bool, Option<u64>) {
 impl Disk {
     pub(super) fn new(node: u64, host: u64) -> Self {
         let membership = Mutex::new(DiskState { node_id: node, cluster_id: None, promise: None });
-        Self { node, host, membership, state: Mutex::default(), work: Notify::new() }
+        Self {
+            node,
+            host,
+            membership,
+            is_damaged: AtomicBool::new(false),
+            state: Mutex::default(),
+            work: Notify::new(),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -455,6 +465,12 @@ impl Disk {
         state.snapshots.sort_by_key(|snapshot| Reverse(snapshot.last()));
         state.snapshots.truncate(KEPT_SNAPSHOTS);
         Ok(())
+    }
+
+    /// Drops the snapshots of other clusters, which an interrupted recovery leaves.
+    pub(super) fn drop_foreign_snapshots(&self) {
+        let cluster_id = self.cluster_id();
+        self.state().snapshots.retain(|snapshot| Some(snapshot.manifest.cluster_id) == cluster_id);
     }
 
     /// The stored snapshots, the latest first.

@@ -8,7 +8,7 @@
 //! | [`process`], [`bootstrap`], [`node`], [`log_store`], [`state_machine`], [`log_recovery`] | a node in it |
 //! | [`clients`], [`policy_changes`], [`membership_changes`], [`faults`] | what happens to a cluster |
 //! | [`checker`], [`eviction_model`] | the invariants |
-//! | [`run`], [`bootstrap_scenarios`], [`failover_scenarios`], [`progress_scenarios`], [`old_disks`], `tests` | the scenarios |
+//! | [`run`], [`bootstrap_scenarios`], [`failover_scenarios`], [`progress_scenarios`], [`old_disks`], [`recoveries`], `tests` | the scenarios |
 //!
 //! Nothing here may use the real clock, a real disk, or a random number that doesn't come from the seed.
 //! docs/reliability.md says how to run it and what it covers.
@@ -33,6 +33,7 @@ mod old_disks;
 mod policy_changes;
 mod process;
 mod progress_scenarios;
+mod recoveries;
 mod run;
 mod runtime;
 mod state_machine;

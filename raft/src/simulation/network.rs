@@ -121,7 +121,7 @@ where
     }
 }
 
-/// Calls a node that runs as a member. Another disk on the same host refuses the call.
+/// Calls a node that runs as a member. Another disk on the same host, or another cluster, refuses the call.
 pub(super) async fn call<T, F>(
     world: &Arc<World>,
     (from, to): (u64, u64),
@@ -134,7 +134,9 @@ where
 {
     let hosts = (world.host_of(from), world.host_of(to));
     let late = LateCalls { probability: world.conditions().late_raft_calls, longest: LATEST_RAFT_CALL };
-    call_host(world, hosts, late, limits, move |process| process.node().filter(|node| node.id == to).map(handle)).await
+    let cluster_id = world.disk(from).cluster_id();
+    let is_target = move |node: &Arc<Node>| node.id == to && Some(node.cluster_id) == cluster_id;
+    call_host(world, hosts, late, limits, move |process| process.node().filter(is_target).map(handle)).await
 }
 
 /// Creates openraft's clients.
@@ -212,7 +214,8 @@ impl RaftNetworkV2<SimConfig> for SimClient {
         option: RPCOption,
     ) -> Answer<AppendResult<SimConfig>> {
         let loss_wait = if rpc.entries.is_empty() { option.soft_ttl() } else { APPEND_LOSS_WAIT };
-        self.world.checker.lock().unwrap().leads(&self.world, rpc.vote.leader_id.term, self.ends.0);
+        let cluster_id = self.world.disk(self.ends.0).cluster_id().unwrap();
+        self.world.checker_of(cluster_id).lock().unwrap().leads(&self.world, rpc.vote.leader_id.term, self.ends.0);
         let vote = vote_to_wire(&rpc.vote);
         let (prev, commit) =
             (rpc.prev_log_id.as_ref().map(log_id_to_wire), rpc.leader_commit.as_ref().map(log_id_to_wire));

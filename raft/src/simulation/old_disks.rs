@@ -35,20 +35,16 @@ const EXCHANGE_INTERVAL: Duration = Duration::from_millis(150);
 const CALL_LIMIT: Duration = Duration::from_secs(1);
 const PROMPT: LateCalls = LateCalls { probability: 0.0, longest: Duration::ZERO };
 
-/// Asks the peers whether the disk of a starting process is the latest state that they know. If not, replaces it by an empty one and
-/// returns true.
-pub(super) async fn replace_if_old(world: &Arc<World>, process: &Process) -> bool {
+/// True if a peer of the same cluster knows a later state of the disk of a starting process.
+pub(super) async fn is_outdated(world: &Arc<World>, process: &Process) -> bool {
     let disk = process.disk_state(world);
+    let cluster_id = process.cluster_id();
     let own = world.host_of(process.id);
     for peer in world.hosts.numbers().into_iter().filter(|host| *host != own) {
-        let check = move |peer: Arc<Process>| Some(ready(peer.disk_history.check(&disk)));
+        let check =
+            move |peer: Arc<Process>| (peer.cluster_id() == cluster_id).then(|| ready(peer.disk_history.check(&disk)));
         if let Ok(Err(_)) = call_host(world, (own, peer), PROMPT, CALL_LIMIT, check).await {
             world.count("an old disk is rejected", process.id, (peer, 0));
-            let (world, id) = (world.clone(), process.id);
-            executor::spawn_in(executor::ROOT_GROUP, async move {
-                let new = process::lose_disk(&world, id);
-                process::start(&world, new);
-            });
             return true;
         }
     }
@@ -58,10 +54,12 @@ pub(super) async fn replace_if_old(world: &Arc<World>, process: &Process) -> boo
 /// Records what the members have acknowledged, and learns what the peers know, until the process ends.
 pub(super) async fn exchange_records(node: Arc<Node>) {
     let (world, own) = (&node.world, node.disk.host);
+    let cluster_id = Some(node.cluster_id);
     while let Some(process) = world.process(node.id) {
         process.disk_history.record_replication(&node.raft().metrics().borrow_watched().clone());
         for peer in world.hosts.numbers().into_iter().filter(|host| *host != own) {
-            let records = |peer: Arc<Process>| Some(ready(peer.disk_history.to_wire()));
+            let records =
+                move |peer: Arc<Process>| (peer.cluster_id() == cluster_id).then(|| ready(peer.disk_history.to_wire()));
             if let Ok(records) = call_host(world, (own, peer), PROMPT, CALL_LIMIT, records).await {
                 process.disk_history.merge(&records);
             }

@@ -9,6 +9,7 @@ use crate::membership::initial_members::initialize_raft;
 use crate::membership::join_member::must_become_voter;
 use crate::membership::peers::{PeerAnswer, PeerState};
 use crate::membership::raft_metrics::announced_members;
+use crate::membership::rejoin::detect_replacement;
 use crate::simulation::bootstrap::{SimFiles, SimPeers};
 use crate::simulation::executor;
 use crate::simulation::node::{self, Node, timing};
@@ -18,6 +19,7 @@ use crate::transport::disk_history::{DiskHistory, DiskState};
 use crate::types::member_from_wire;
 use openraft::async_runtime::watch::WatchReceiver;
 use rand::rngs::StdRng;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -31,6 +33,8 @@ pub(super) struct Process {
     pub(super) bootstrap: Arc<BootstrapState<SimFiles>>,
     /// What it knows of the disks of its peers.
     pub(super) disk_history: DiskHistory,
+    /// True if the process only waits to rejoin with an empty disk.
+    pub(super) has_untrusted_disk: bool,
     /// Reason why the process is not a member yet.
     waiting_for: watch::Receiver<Option<String>>,
     node: OnceLock<Arc<Node>>,
@@ -39,16 +43,23 @@ pub(super) struct Process {
 /// Starts the process of a disk, unless it runs or the disk is in no host any more.
 pub(super) fn start(world: &Arc<World>, id: u64) {
     let disk = world.disk(id);
+    start_with(world, id, disk.cluster_id().filter(|_| disk.is_damaged.load(SeqCst)));
+}
+
+/// Starts a process. With `rejoins`, it distrusts its disk, and waits to rejoin that cluster.
+fn start_with(world: &Arc<World>, id: u64, rejoins: Option<u128>) {
+    let disk = world.disk(id);
     if world.process(id).is_some() || world.hosts.disk_of(disk.host) != Some(id) {
         return;
     }
     let group = world.new_group();
     world.trace("start", id, (u64::from(group), 0));
+    disk.drop_foreign_snapshots();
     disk.check(world);
     disk.count_start();
     let identity = world.hosts.identity(disk.host);
     let bootstrap = Arc::new(BootstrapState::open(SimFiles { disk: disk.clone(), world: world.clone() }).unwrap());
-    let bootstrapper = Bootstrapper {
+    let bootstrapper = Arc::new(Bootstrapper {
         peers: identity.peer_names.iter().map(|name| Peer { name: name.clone(), addr: String::new() }).collect(),
         identity: identity.clone(),
         addr: String::new(),
@@ -56,7 +67,7 @@ pub(super) fn start(world: &Arc<World>, id: u64) {
         net: SimPeers { host: disk.host, world: world.clone() },
         call_timeout: world.conditions().bootstrap_call_timeout,
         waiting: watch::Sender::default(),
-    };
+    });
     let waiting_for = bootstrapper.waiting.subscribe();
     let process = Arc::new(Process {
         id,
@@ -64,12 +75,20 @@ pub(super) fn start(world: &Arc<World>, id: u64) {
         identity,
         bootstrap,
         disk_history: DiskHistory::default(),
+        has_untrusted_disk: rejoins.is_some(),
         waiting_for,
         node: OnceLock::new(),
     });
     world.add_process(process.clone());
     let world = world.clone();
     executor::spawn_in(group, async move {
+        if rejoins.is_some() {
+            while !bootstrapper.may_rejoin(rejoins).await {
+                executor::sleep(timing().election_min).await;
+            }
+            world.count("files moved aside", id, (0, 0));
+            return process.replace(&world, move |world| start(world, lose_disk(world, id)));
+        }
         match process.run(&world, &bootstrapper).await {
             Ok(()) => {}
             Err(BootstrapError::Disk(_)) => restart(&world, id, group, "process ended by a disk failure"),
@@ -123,6 +142,10 @@ pub(super) fn restart(world: &Arc<World>, id: u64, group: u32, why: &'static str
 }
 
 impl Process {
+    pub(super) fn cluster_id(&self) -> Option<u128> {
+        self.bootstrap.state().cluster_id
+    }
+
     /// The node, once this process is a member.
     pub(super) fn node(&self) -> Option<Arc<Node>> {
         self.node.get().cloned()
@@ -165,12 +188,16 @@ impl Process {
     async fn run(
         self: &Arc<Self>,
         world: &Arc<World>,
-        bootstrapper: &Bootstrapper<SimPeers, SimFiles>,
+        bootstrapper: &Arc<Bootstrapper<SimPeers, SimFiles>>,
     ) -> Result<(), BootstrapError> {
         let mut rng: StdRng = executor::new_rng();
         let bootstrapped = bootstrapper.bootstrap(&mut rng).await?;
-        if world.conditions().checks_old_disks && old_disks::replace_if_old(world, self).await {
-            return Ok(());
+        if world.conditions().checks_old_disks {
+            if old_disks::is_outdated(world, self).await {
+                self.distrust_disk(world, Some(bootstrapped.cluster_id));
+                return Ok(());
+            }
+            executor::spawn(self.clone().watch_for_replacement(world.clone(), bootstrapper.clone()));
         }
         let node = match node::start(world, self, bootstrapped.cluster_id).await {
             Ok(node) => node,
@@ -196,6 +223,42 @@ impl Process {
             self.bootstrap.finish_bootstrap()?;
         }
         self.stay_voter(bootstrapper, &bootstrapped, &node, &mut rng).await
+    }
+
+    /// Ends this process unless it has crashed already, and then calls `start_next`.
+    fn replace(&self, world: &Arc<World>, start_next: impl FnOnce(&Arc<World>) + Send + 'static) {
+        let Self { id, group, .. } = *self;
+        let world = world.clone();
+        executor::spawn_in(executor::ROOT_GROUP, async move {
+            if world.process(id).is_some_and(|process| process.group == group) {
+                crash(&world, id);
+                start_next(&world);
+            }
+        });
+    }
+
+    /// Stops Raft, and waits to rejoin a cluster.
+    fn distrust_disk(&self, world: &Arc<World>, cluster_id: Option<u128>) {
+        let id = self.id;
+        self.replace(world, move |world| start_with(world, id, cluster_id));
+    }
+
+    /// Polls the peers until a recovery has replaced the cluster of this node.
+    async fn watch_for_replacement(
+        self: Arc<Self>,
+        world: Arc<World>,
+        bootstrapper: Arc<Bootstrapper<SimPeers, SimFiles>>,
+    ) {
+        loop {
+            let views = bootstrapper.ask_for_views(&bootstrapper.peers).await;
+            if let Some(node) = self.node()
+                && let Some(replaced) = detect_replacement(node.cluster_id, &node.members(), &views)
+            {
+                world.count("a replaced disk is detected", self.id, (0, 0));
+                return self.distrust_disk(&world, replaced.cluster_id);
+            }
+            executor::sleep(timing().election_min).await;
+        }
     }
 
     /// Asks to become a voter whenever this node is a learner, as the product does.

@@ -83,7 +83,7 @@ impl RaftStateMachine<SimConfig> for SimStateMachine {
         let observed = entries.map(|item| {
             let (mut entry, responder) = item?;
             let pos = log_pos(&entry.log_id);
-            self.world.checker.lock().unwrap().commit(
+            self.world.checker_of(self.cluster_id).lock().unwrap().commit(
                 &self.world,
                 self.node,
                 pos,
@@ -94,7 +94,8 @@ impl RaftStateMachine<SimConfig> for SimStateMachine {
             Ok((entry, responder))
         });
         crate::consensus::state_machine::apply::<SimConfig, _>(&self.core, observed).await?;
-        let mut checker = self.world.checker.lock().unwrap();
+        let checker = self.world.checker_of(self.cluster_id);
+        let mut checker = checker.lock().unwrap();
         for pos in applied.into_inner().unwrap() {
             if let Some(digest) = self.core.published.digest_at(pos.index) {
                 checker.digest(&self.world, self.node, pos.index, digest);
@@ -117,7 +118,8 @@ impl RaftStateMachine<SimConfig> for SimStateMachine {
         }
         self.core.install(|| Ok(start)).await?;
         self.world.count("snapshot installed", self.node, (snapshot.last(), 0));
-        let mut checker = self.world.checker.lock().unwrap();
+        let checker = self.world.checker_of(self.cluster_id);
+        let mut checker = checker.lock().unwrap();
         checker.digest(&self.world, self.node, snapshot.last(), self.core.published.summary().digest);
         Ok(())
     }

@@ -159,7 +159,7 @@ pub(super) struct Conditions {
     pub(super) bootstrap_call_timeout: Duration,
     /// Probability that a process dies at a write of its identity or promise.
     pub(super) deaths_at_writes: f64,
-    /// Whether nodes ask their peers at the start if their disk is an old copy.
+    /// Whether nodes ask their peers if their disk is an old copy, or belongs to a replaced cluster.
     pub(super) checks_old_disks: bool,
     /// False if all probes are lost, so that only openraft starts elections.
     pub(super) answers_probes: bool,
@@ -247,7 +247,10 @@ pub(super) struct World {
     pub(super) options: RunOptions,
     pub(super) parameters: Parameters,
     pub(super) hosts: Hosts,
-    pub(super) checker: Mutex<Checker>,
+    /// The checker of the cluster that the hosts create.
+    pub(super) checker: Arc<Mutex<Checker>>,
+    /// The checkers of the recovered clusters, by cluster id.
+    pub(super) recovered: Mutex<BTreeMap<u128, Arc<Mutex<Checker>>>>,
     /// All disks of the run by their id, lost ones as they were when they were lost.
     disks: Mutex<BTreeMap<u64, Arc<Disk>>>,
     /// The running processes by the id of their disk.
@@ -274,7 +277,8 @@ impl World {
             options,
             parameters,
             hosts,
-            checker: Mutex::default(),
+            checker: Arc::default(),
+            recovered: Mutex::default(),
             disks: Mutex::new(disks),
             processes: Mutex::default(),
             conditions: Mutex::default(),
@@ -284,6 +288,10 @@ impl World {
             last_group: Mutex::new(executor::ROOT_GROUP),
             needs_operator: Mutex::default(),
         })
+    }
+
+    pub(super) fn checker_of(&self, cluster_id: u128) -> Arc<Mutex<Checker>> {
+        self.recovered.lock().unwrap().get(&cluster_id).unwrap_or(&self.checker).clone()
     }
 
     pub(super) fn disk(&self, id: u64) -> Arc<Disk> {

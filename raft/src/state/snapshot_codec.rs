@@ -29,7 +29,7 @@ const MAX_RECORD_BYTES: usize = 1 << 20;
 /// Target size of a chunk on the network.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Time limit for the next chunk of a snapshot, which is enough for the largest one.
-pub(crate) const CHUNK_TIMEOUT: Duration = transfer_time((CHUNK_BYTES + MAX_RECORD_BYTES) as u64);
+const CHUNK_TIMEOUT: Duration = transfer_time((CHUNK_BYTES + MAX_RECORD_BYTES) as u64);
 /// Chunks that are read ahead.
 const CHUNKS_AHEAD: usize = 4;
 

@@ -2,7 +2,7 @@
 
 use crate::state::apply_thread::AppliedState;
 use crate::state::snapshot_codec::{self, SnapshotFile};
-use prefixd_storage::{Identity, LogPos, LogStore, RedbLog, RejoinHelp, SnapshotError, SnapshotStore};
+use prefixd_storage::{Identity, LogPos, LogStore, RedbLog, SnapshotError, SnapshotStore};
 use std::path::{Path, PathBuf};
 
 /// The result of [`load_snapshot`].
@@ -10,26 +10,20 @@ pub(crate) struct LoadedSnapshot {
     pub(crate) state: AppliedState,
     /// Number of invalid snapshots that were set aside.
     pub(crate) set_aside_count: u64,
-    /// The log is purged up to this position, but no valid snapshot reaches it: the state is empty, and a snapshot must
-    /// be fetched from a peer.
+    /// The log is purged up to this position, but no valid snapshot reaches it, so the state is empty.
     pub(crate) missing_up_to: Option<LogPos>,
 }
 
 /// The state can't be rebuilt, because purged log entries are in no snapshot.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "{}: the log is purged up to index {purged_index}, no snapshot that reaches it is intact, and there is no peer to \
-     fetch one from. {}",
-    data_dir.display(),
-    RejoinHelp(data_dir)
-)]
+#[error("{}: the log is purged up to index {purged_index}, and no intact snapshot reaches it", data_dir.display())]
 pub struct MissingSnapshot {
     data_dir: PathBuf,
     purged_index: u64,
 }
 
 impl LoadedSnapshot {
-    /// Fails if a snapshot would have to be fetched. For callers that have no peer to fetch it from.
+    /// Fails if no snapshot covers the purged part of the log.
     pub(crate) fn check_complete(&self, data_dir: &Path) -> Result<(), MissingSnapshot> {
         match self.missing_up_to {
             Some(purged) => Err(MissingSnapshot { data_dir: data_dir.to_owned(), purged_index: purged.index }),

@@ -175,11 +175,6 @@ impl Config {
         outlives_disk && is_single_node
     }
 
-    /// True if a node with an empty data directory would join its peers, and never create a cluster beside theirs.
-    pub fn can_rejoin(&self) -> bool {
-        self.has_other_peers() && self.bootstrap != BootstrapMode::Solo
-    }
-
     fn has_other_peers(&self) -> bool {
         self.settings.peers.iter().any(|peer| peer.name != self.node_name)
     }

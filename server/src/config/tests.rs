@@ -233,16 +233,6 @@ fn resolves_defaults_that_depend_on_other_settings() {
 }
 
 #[test]
-fn a_node_without_peers_can_not_rejoin() {
-    let peers = "--peers n0=h0:9091,n1=h1:9091 --node-name n0";
-    for (line, expected) in [("", false), (peers, true)] {
-        assert_eq!(resolve(line).unwrap().can_rejoin(), expected, "{line}");
-    }
-    let solo = resolve("--peers n0=h0:9091 --node-name n0 --bootstrap solo").unwrap();
-    assert!(!solo.can_rejoin());
-}
-
-#[test]
 fn help_lists_the_flags_and_variables_of_all_settings() {
     let help = ServeArgs::add_flags(clap::Command::new("serve"), None).render_long_help().to_string();
     for spec in SPECS {

@@ -126,10 +126,7 @@ fn encode_disk(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt:
     let help = "Times the log was reopened after the disk was full";
     counter(encoder, "prefixd_storage_log_reopenings", help, reopenings)?;
     let set_aside = status.snapshots_set_aside;
-    counter(encoder, "prefixd_storage_snapshots_set_aside", "Corrupt snapshots that were renamed", set_aside)?;
-    let fetched = status.snapshots_fetched;
-    let help = "Snapshots fetched from a peer because no local one was usable";
-    counter(encoder, "prefixd_storage_snapshots_fetched", help, fetched)
+    counter(encoder, "prefixd_storage_snapshots_set_aside", "Corrupt snapshots that were renamed", set_aside)
 }
 
 fn encode_clock(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Result {

@@ -2,9 +2,9 @@
 //!
 //! In an upgrade, the old process is the *predecessor* and the new process the *successor*. Their protocol is in
 //! [`crate::startup::handover`]. A *standalone* node is a single node whose extension keeps serving without the disk.
-//! An *instance* is one [`RunningNode`]; a process starts another after a failed upgrade or a *recovery*, in which an
-//! operator turns the node into a new cluster because the quorum is lost. [`crate::startup::run`] defines *extension*
-//! and *live state*.
+//! An *instance* is one [`RunningNode`]; a process starts another after a failed upgrade, to rejoin with an empty disk,
+//! or after a *recovery*, in which an operator turns the node into a new cluster because the quorum is lost.
+//! [`crate::startup::run`] defines *extension* and *live state*.
 
 use crate::config::Config;
 use crate::config::credentials::Credentials;
@@ -49,14 +49,6 @@ const MODELS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Called with the addresses of the ports, once all are bound.
 type OnBound = fn(&Config, &BoundAddrs);
 
-/// Result of a run without an error.
-pub enum Ended {
-    /// A signal stopped the node, or a successor has taken it over.
-    Stopped,
-    /// A peer rejected the data directory as outdated, and it was moved aside. The node must restart and rejoin.
-    MustRejoin,
-}
-
 /// Runs a node until SIGTERM, SIGINT or a successor. `start_extension` must be given if the configuration has an
 /// extension. `on_bound` is called once the ports are bound.
 ///
@@ -68,7 +60,7 @@ pub fn serve(
     credentials: Credentials,
     start_extension: Option<StartExtension>,
     on_bound: OnBound,
-) -> LocalBoxFuture<'_, anyhow::Result<Ended>> {
+) -> LocalBoxFuture<'_, anyhow::Result<()>> {
     // Boxed and never inlined, so that this large future is compiled here and not in the calling crate.
     Box::pin(run(config, credentials, start_extension, on_bound))
 }
@@ -78,39 +70,19 @@ async fn run(
     credentials: Credentials,
     start_extension: Option<StartExtension>,
     on_bound: OnBound,
-) -> anyhow::Result<Ended> {
+) -> anyhow::Result<()> {
     credentials.log_warnings(config);
     raise_file_limit();
     let stop = watch_stop_signals()?;
     let upgrade_signal = signal(SignalKind::user_defined2())?;
     let starting = Process::start(config, Arc::new(credentials), start_extension, on_bound);
     let Some(started) = stop.run_until_cancelled(starting).await else {
-        return Ok(Ended::Stopped);
+        return Ok(());
     };
     let mut process = started?;
     let served = process.serve(&stop, upgrade_signal).await;
-    // Keeps the data directory locked until it has been moved aside.
-    let _node = process.running.node.clone();
     let stopped = process.end(stop).await;
-    if let Err(error) = &served
-        && matches!(error.downcast_ref::<FatalError>(), Some(FatalError::DiskRejected(_)))
-        && config.can_rejoin()
-    {
-        tracing::error!("{}", error_chain(&**error));
-        match prefixd_storage::move_aside(&config.settings.data_dir) {
-            Ok(kept) => {
-                tracing::warn!(
-                    kept = %kept.display(),
-                    "moved the rejected data directory aside; restarting to rejoin with an empty one"
-                );
-                return Ok(Ended::MustRejoin);
-            }
-            Err(error) => tracing::error!(%error, "could not move the rejected data directory aside"),
-        }
-    }
-    served?;
-    stopped?;
-    Ok(Ended::Stopped)
+    served.and(stopped)
 }
 
 /// Which process has the node.
@@ -133,7 +105,7 @@ struct Process<'a> {
     owner: Owner,
     /// After a handover, this process also waits for its own predecessor, which may still be responding.
     predecessor_exit: Option<ProcessExit>,
-    /// Earlier instances of the node, which finish their responses after a failed upgrade or a recovery.
+    /// Earlier instances of the node, which finish their responses.
     retiring: JoinSet<()>,
 }
 
@@ -193,6 +165,7 @@ impl<'a> Process<'a> {
                 error = fatal_failure(&node) => return Err(error),
                 error = self.running.server_ended() => return Err(error),
                 lost_voters = node.recovery_requested() => self.recover(&lost_voters, stop).await?,
+                () = node.rejoin_required() => self.rejoin(stop).await?,
                 _ = upgrade_signal.recv() => match spawn_successor() {
                     Ok(()) => tracing::info!("SIGUSR2: starting a successor"),
                     Err(error) => tracing::error!(%error, "SIGUSR2: can't start a successor"),
@@ -262,7 +235,7 @@ impl<'a> Process<'a> {
 
     /// Starts the node again after a failed upgrade. If that fails too, the old instance goes on serving from memory.
     async fn take_back(&mut self, stop: &CancellationToken) {
-        match self.start_instance().await {
+        match self.start_instance(stop).await {
             Ok(running) => {
                 self.replace_instance(running, stop);
                 tracing::info!("took the data directory back");
@@ -284,7 +257,17 @@ impl<'a> Process<'a> {
             }
             Err(error) => tracing::error!(%error, "the recovery failed"),
         }
-        let running = self.start_instance().await?;
+        let running = self.start_instance(stop).await?;
+        self.replace_instance(running, stop);
+        Ok(())
+    }
+
+    /// Moves the files aside, and starts the node again with an empty disk. Lookups are answered meanwhile.
+    async fn rejoin(&mut self, stop: &CancellationToken) -> anyhow::Result<()> {
+        self.release_data_dir().await.context("can't release the data directory")?;
+        let kept = self.running.node.move_files_aside().await.context("can't move the files aside")?;
+        tracing::warn!(kept = %kept.display(), "moved the files aside, and rejoining with an empty disk");
+        let running = self.start_instance(stop).await?;
         self.replace_instance(running, stop);
         Ok(())
     }
@@ -299,7 +282,7 @@ impl<'a> Process<'a> {
     }
 
     /// Starts a new instance of the node in this process, with the same ports and the current settings.
-    async fn start_instance(&self) -> anyhow::Result<RunningNode> {
+    async fn start_instance(&self, stop: &CancellationToken) -> anyhow::Result<RunningNode> {
         let config = self.running.current_config.load_full();
         let (listeners, _duplicates) = Listeners::inherit(&config, &mut self.sockets.borrow().clone())?;
         let live_state = Some(self.running.updates_for_successor());
@@ -312,7 +295,11 @@ impl<'a> Process<'a> {
         )
         .await?;
         let mut readiness = running.health.readiness();
-        _ = tokio::time::timeout(READY_TIMEOUT, readiness.wait_for(|state| *state == Readiness::Ready)).await;
+        tokio::select! {
+            _ = tokio::time::timeout(READY_TIMEOUT, readiness.wait_for(|state| *state == Readiness::Ready)) => {}
+            () = running.node.rejoin_required() => {}
+            () = stop.cancelled() => {}
+        }
         running.lifecycle.accepting.begin();
         Ok(running)
     }
@@ -343,6 +330,7 @@ async fn take_over_when_ready(running: &RunningNode, predecessor: Predecessor) -
         _ = readiness.wait_for(|state| *state == Readiness::Ready) => {}
         () = wait_for_start(running.health.readiness()), if !predecessor.was_ready => {}
         () = predecessor.disconnected() => {}
+        () = running.node.rejoin_required() => bail!("the data directory is damaged or outdated"),
         failure = running.node.failed() => bail!(failure),
     }
     tokio::select! {

@@ -1,25 +1,35 @@
-//! Moves the files of a damaged data directory into a subdirectory, which also works if the directory is a mount point.
+//! Moves files that a node can't trust into a subdirectory, which also works if the data directory is a mount point.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::{DataDirError, DirProblem, NODE_FILE_NAMES, take_lock};
+use super::{DataDirError, DirProblem, NODE_FILE_NAMES, disk_free_bytes, stored_bytes, take_lock};
 use crate::atomic_file::sync_dir;
 
 /// Names of the subdirectories. Nothing deletes them, so their number is limited.
 const DAMAGED_DIR_NAMES: [&str; 3] = ["damaged-1", "damaged-2", "damaged-3"];
 
+/// Returns the subdirectory that [`move_damaged_files`] would create. Blocks on the file system.
+///
+/// # Errors
+/// Files were moved aside too often, or the disk has no space for new files of the same size.
+pub fn next_damaged_dir(data_dir: &Path) -> Result<PathBuf, DataDirError> {
+    let refused = |problem| DataDirError::WrongState { path: data_dir.to_owned(), problem };
+    let free_bytes = disk_free_bytes(data_dir).map_err(DataDirError::io(data_dir))?;
+    if free_bytes < stored_bytes(data_dir) {
+        return Err(refused(DirProblem::NoSpaceForNewFiles));
+    }
+    let mut candidates = DAMAGED_DIR_NAMES.iter().map(|name| data_dir.join(name));
+    candidates.find(|path| !path.exists()).ok_or_else(|| refused(DirProblem::TooManyDamagedDirs))
+}
+
 /// Moves the files of a node aside, so that the directory counts as unused. Returns where they are now.
 ///
 /// # Errors
-/// The directory is in use, files were moved aside too often, or a file can't be moved.
+/// The directory is in use, [`next_damaged_dir`] fails, or a file can't be moved.
 pub fn move_damaged_files(data_dir: &Path) -> Result<PathBuf, DataDirError> {
     let _lock = take_lock(data_dir)?;
-    let mut candidates = DAMAGED_DIR_NAMES.iter().map(|name| data_dir.join(name));
-    let Some(target) = candidates.find(|path| !path.exists()) else {
-        let problem = DirProblem::TooManyDamagedDirs;
-        return Err(DataDirError::WrongState { path: data_dir.to_owned(), problem });
-    };
+    let target = next_damaged_dir(data_dir)?;
     let failed = |source| DataDirError::Io { path: target.clone(), source };
     fs::create_dir(&target).map_err(failed)?;
     for name in NODE_FILE_NAMES {

@@ -50,12 +50,11 @@ fn counts_incarnations() {
 }
 
 #[test]
-fn a_damaged_identity_names_the_next_step() {
+fn the_error_names_a_damaged_identity() {
     let home = used_dir();
     std::fs::write(home.path().join(IDENTITY_FILE_NAME), "damaged").unwrap();
     let error = DataDir::open(home.path()).unwrap().load(options).err().unwrap().to_string();
-    let next_step = RejoinHelp(home.path()).to_string();
-    assert!(error.contains("/identity: ") && error.ends_with(&next_step), "{error}");
+    assert!(error.contains("/identity: "), "{error}");
 }
 
 #[test]
@@ -163,7 +162,6 @@ fn refuses_a_directory_with_a_missing_file() {
     }
     let error = DataDir::open(home.path()).unwrap_err().to_string();
     assert!(error.contains("identity is missing, but snapshots exists"), "{error}");
-    assert!(error.contains("must rejoin as a new member") && error.contains("--bootstrap=never"), "{error}");
 }
 
 #[test]
@@ -192,10 +190,10 @@ fn refuses_a_store_that_is_older_than_its_witness() {
         log.save_vote(Vote { term: 9, voted_for: Some(6), committed: false }).unwrap();
     }
     fs::write(&store, old).unwrap();
+    let identity = fs::read(identity_path(home.path())).unwrap();
     let error = DataDir::open(home.path()).unwrap().load(options).map(|_| ()).unwrap_err().to_string();
     assert!(error.contains("the log is older than its commit witness"), "{error}");
-    let dir = home.path().display();
-    assert!(error.contains(&format!("`mv {dir} {dir}.refused`")), "{error}");
+    assert_eq!(fs::read(identity_path(home.path())).unwrap(), identity);
 }
 
 #[test]
@@ -211,7 +209,16 @@ fn a_log_of_a_later_release_needs_no_rejoin() {
     fs::write(&path, witness).unwrap();
     let error = DataDir::open(home.path()).unwrap().load(options).map(|_| ()).unwrap_err().to_string();
     assert!(error.contains("format version 9 is not readable") && error.contains("start the release"), "{error}");
-    assert!(!error.contains("--bootstrap"), "{error}");
+}
+
+#[test]
+fn moves_no_files_aside_without_space_for_new_ones() {
+    let home = used_dir();
+    let sparse_store = File::create(home.path().join(STORE_FILE_NAME)).unwrap();
+    sparse_store.set_len(disk_free_bytes(home.path()).unwrap() * 2).unwrap();
+    let error = move_damaged_files(home.path()).unwrap_err();
+    assert!(matches!(error, DataDirError::WrongState { problem: DirProblem::NoSpaceForNewFiles, .. }), "{error}");
+    assert_eq!(count_damaged_dirs(home.path()), 0);
 }
 
 #[test]

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use crate::codec::{ChecksumMismatch, CodecError};
 use crate::failure::StorageFailure;
 use crate::log::LogPos;
-use crate::refused_dir::RejoinHelp;
 
 /// Error of a call on an open log.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -56,12 +55,10 @@ pub enum OpenError {
     },
     /// The log is damaged, or older than what was reported durable. The node must not use this disk again, and nothing
     /// tries to repair it.
-    #[error("{}: {defect}. {}", file.display(), RejoinHelp(data_dir))]
+    #[error("{}: {defect}", file.display())]
     Refused {
         /// File with the defect.
         file: PathBuf,
-        /// Data directory with that file.
-        data_dir: PathBuf,
         /// Defect that was found.
         defect: Box<LogDefect>,
     },

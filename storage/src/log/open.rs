@@ -207,7 +207,7 @@ fn defect_error(dir: &Path, name: &str, defect: LogDefect) -> OpenError {
     let file = dir.join(name);
     match defect {
         LogDefect::UnsupportedVersion(version) => OpenError::WrittenByLaterRelease { file, version },
-        defect => OpenError::Refused { file, data_dir: dir.to_owned(), defect: Box::new(defect) },
+        defect => OpenError::Refused { file, defect: Box::new(defect) },
     }
 }
 

@@ -187,6 +187,12 @@ impl Cluster {
         self.wait_status(i, "being a ready voter", |status| status.ready && is_voter(status)).await
     }
 
+    /// Waits until node `i` is a ready voter, and its new disk has replaced the disk `old_id` among the members.
+    pub async fn wait_rejoined(&self, i: usize, old_id: u64) -> StatusResponse {
+        let is_replaced = |status: &StatusResponse| status.members.iter().all(|member| member.node_id != old_id);
+        self.wait_status(i, "a new disk", |status| status.ready && is_voter(status) && is_replaced(status)).await
+    }
+
     /// Waits until every running node is ready and reports the same running leader.
     pub async fn wait_ready(&self) -> Vec<StatusResponse> {
         let attempt = async || {

@@ -2,6 +2,7 @@
 //!
 //! A member is a *disk*: a node that has lost its data directory returns with the same name and a new id.
 
+use crate::cluster_id::replaces;
 use crate::member::{Member, quorum};
 use crate::membership::bootstrap_decision::{Action, Observations};
 use crate::membership::peers::{PeerAnswer, PeerState};
@@ -23,6 +24,9 @@ pub(super) fn join_existing(seen: &Observations<'_>, cluster_id: u128) -> Action
     }
     match &seen.disk.promise {
         None => ask_to_join(seen, cluster_id),
+        Some(held) if replaces(cluster_id, held.cluster_id()) => {
+            Action::DropPromise { reason: format!("a recovery has replaced {held}") }
+        }
         Some(held) if held.cluster_id() != cluster_id => Action::Stop {
             reason: format!(
                 "this disk has promised to found {held}, but its peers belong to cluster {cluster_id:032x}; empty its \
@@ -37,31 +41,23 @@ pub(super) fn join_existing(seen: &Observations<'_>, cluster_id: u128) -> Action
     }
 }
 
-/// Next action of a node whose peers belong to different clusters, as after a recovery that several disks have
-/// survived. The node joins a cluster once the answers prove that all other clusters have lost their quorum.
+/// Next action of a node whose peers belong to different clusters. It joins the cluster that has replaced all others.
 pub(super) fn join_one_of_several(seen: &Observations<'_>) -> Action {
-    let mut remaining_answers = seen.answers.clone();
-    for answer in seen.answered() {
-        if let PeerState::Member { cluster_id, members, .. } = &answer.state
-            && lost_quorum(seen, *cluster_id, members).is_some()
-        {
-            remaining_answers.remove(&answer.name);
-        }
-    }
-    let remaining = Observations { answers: &remaining_answers, ..*seen };
-    let remaining_clusters: Vec<u128> = remaining.clusters().into_keys().collect();
-    if let [cluster_id] = remaining_clusters[..]
-        && seen.disk.promise.is_none()
+    let mut others = seen.clusters();
+    if let Some((latest, names)) = others.pop_last()
+        && others.keys().all(|other| replaces(latest, *other))
     {
-        return join_existing(&remaining, cluster_id);
+        let mut answers = seen.answers.clone();
+        answers.retain(|name, _| names.contains(&name.as_str()));
+        return join_existing(&Observations { answers: &answers, ..*seen }, latest);
     }
     let described = seen.clusters().into_iter().map(|(id, names)| format!("{id:032x} at {}", names.join(",")));
     let reason = format!(
-        "the peers belong to different clusters ({}); remove the nodes of the wrong cluster from --peers, or empty \
-         their data directories, then start this node again",
+        "the peers belong to different clusters ({}); remove the nodes of the wrong cluster from --peers, or start \
+         them with empty data directories",
         Vec::from_iter(described).join("; ")
     );
-    Action::Stop { reason }
+    Action::Wait { reason }
 }
 
 /// The proof that a cluster can never have a quorum again.
@@ -71,16 +67,13 @@ struct LostQuorum<'a> {
     voter_count: usize,
 }
 
-/// Returns a proof if so many voters answer with another disk, or for another cluster, that the rest are no quorum.
-fn lost_quorum<'a>(seen: &Observations<'_>, cluster_id: u128, members: &'a [Member]) -> Option<LostQuorum<'a>> {
-    let mut other_clusters = seen.clusters();
-    other_clusters.remove(&cluster_id);
+/// Returns a proof if so many voters answer with another disk that the rest are no quorum.
+fn lost_quorum<'a>(seen: &Observations<'_>, members: &'a [Member]) -> Option<LostQuorum<'a>> {
     let voters: Vec<&Member> = members.iter().filter(|member| member.voter).collect();
     let mut gone = Vec::new();
     for voter in &voters {
         let has_other_disk = seen.current_id(&voter.name).is_some_and(|id| id != voter.node_id);
-        let is_in_other_cluster = other_clusters.values().flatten().any(|name| *name == voter.name);
-        if has_other_disk || is_in_other_cluster {
+        if has_other_disk {
             gone.push(voter.name.as_str());
         }
     }
@@ -91,7 +84,7 @@ fn lost_quorum<'a>(seen: &Observations<'_>, cluster_id: u128, members: &'a [Memb
 /// Asks to join, unless the cluster has lost its quorum or has no leader.
 fn ask_to_join(seen: &Observations<'_>, cluster_id: u128) -> Action {
     let members = leaders_members(seen).or_else(|| any_members(seen)).unwrap_or_default();
-    if let Some(LostQuorum { gone, voter_count }) = lost_quorum(seen, cluster_id, members) {
+    if let Some(LostQuorum { gone, voter_count }) = lost_quorum(seen, members) {
         let loss = format!("the disks of {} are gone, of {voter_count} voters", gone.join(", "));
         return Action::Wait {
             reason: format!(

@@ -55,25 +55,9 @@ impl World<'_> {
         let clusters: Vec<u8> = self.others.into_iter().filter_map(|(_, word)| cluster_of(word)).collect();
         match clusters[..] {
             [] => self.create_cluster(),
-            [first, second] if first != second => self.choose_cluster(),
+            [first, second] if first != second => "wait".into(),
             [cluster, ..] => self.join(cluster),
         }
-    }
-
-    /// The action when one peer belongs to cluster 5 and the other to cluster 7.
-    fn choose_cluster(&self) -> String {
-        if promise_of(self.held).is_some() {
-            return "stop".into();
-        }
-        let mut answers = self.others;
-        answers.sort_by_key(|&(_, word)| cluster_of(word));
-        let [answer_of_5 @ (node_of_5, _), answer_of_7 @ (node_of_7, _)] = answers;
-        // The only voter of cluster 5 answers, so only cluster 7 can have lost its quorum.
-        let is_gone = |voter: &Member| voter.name == NAMES[node_of_5] || self.has_other_disk(voter);
-        if has_lost_quorum(&self.member_list(answer_of_7), is_gone) {
-            return World { others: [answer_of_5, (node_of_7, NO_ANSWER)], ..*self }.join(5);
-        }
-        "stop".into()
     }
 
     /// The action when `cluster` is the only cluster in the answers.

@@ -47,6 +47,7 @@ fn state(word: &str, id: u64, name: &str, disk: &DiskState) -> PeerState {
         "m7?" => of(7, vec![]),
         "m7l*" => of(7, vec![member("a", 1, true), member("b", 2, true), member("c", disk.node_id, false)]),
         "m7-wrong" => of(7, vec![member("z", disk.node_id, true)]),
+        "r*" => of(1 << 24, vec![member(name, id, true)]),
         "m5" | "m5*" => of(5, vec![member(name, id, true)]),
         word => PeerState::Promised(promise(word).unwrap_or_else(|| panic!("no such answer: {word}"))),
     }
@@ -237,8 +238,10 @@ fn check(mode: &str, me: &str, held: &str, theirs: [&str; 2]) {
         Action::Wait { reason } | Action::Stop { reason } => !reason.is_empty(),
     };
     assert!(ok, "{mode} {me} {held} | {theirs:?} => {action:?}");
-    let have_both_a_quorum = held != "empty'" && !theirs.contains(&"m7-") && !theirs.contains(&"m7l*");
-    if clusters.len() > 1 && held != "m7" && have_both_a_quorum {
-        assert!(matches!(action, Action::Stop { .. }), "{mode} {me} {held} | {theirs:?} => {action:?}");
+    if clusters.len() > 1 && held != "m7" {
+        assert!(
+            matches!(action, Action::Wait { .. } | Action::Stop { .. }),
+            "{mode} {me} {held} | {theirs:?} => {action:?}"
+        );
     }
 }

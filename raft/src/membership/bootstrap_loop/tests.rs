@@ -78,10 +78,10 @@ fn fails(bootstrapper: &Bootstrapper<Answering, Empty1>) -> BootstrapError {
 
 #[test]
 fn stops_when_an_operator_must_act() {
-    let two = bootstrapper(Some(answer("b", 2, member(7, None))), Some(answer("c", 3, member(8, None))));
-    let BootstrapError::Stop(reason) = fails(&two) else { panic!() };
-    assert!(reason.contains("different clusters"), "{reason}");
-    assert_eq!(two.waiting.borrow().as_ref(), Some(&reason));
+    let copied = bootstrapper(Some(answer("b", 1, PeerState::Empty)), None);
+    let BootstrapError::Stop(reason) = fails(&copied) else { panic!() };
+    assert!(reason.contains("was copied"), "{reason}");
+    assert_eq!(copied.waiting.borrow().as_ref(), Some(&reason));
 
     let refused = bootstrapper(Some(answer("b", 2, member(7, Some(2)))), None);
     assert!(matches!(fails(&refused), BootstrapError::Refused(reason) if reason == "no place for a"));
@@ -94,11 +94,11 @@ fn stops_when_an_operator_must_act() {
 #[test]
 fn ignores_implausible_answers() {
     let misled = bootstrapper(Some(answer("c", 3, PeerState::Empty)), Some(answer("c", 0, PeerState::Empty)));
-    let answers = block_on(misled.ask_all());
+    let answers = block_on(misled.ask_all(&misled.other_nodes()));
     assert_eq!(answers["b"].as_ref().unwrap_err().to_string(), "b:1 answers as c");
     assert_eq!(answers["c"].as_ref().unwrap_err().to_string(), "answers without an id");
     let nameless = bootstrapper(Some(answer("b", 2, member(0, None))), None);
-    let answers = block_on(nameless.ask_all());
+    let answers = block_on(nameless.ask_all(&nameless.other_nodes()));
     assert_eq!(answers["b"].as_ref().unwrap_err().to_string(), "answers without an id");
     assert_eq!(answers["c"].as_ref().unwrap_err().to_string(), "no answer in time");
 }

@@ -36,7 +36,7 @@ impl Ids {
     /// Draws new ids.
     pub fn random() -> Self {
         Self {
-            cluster_id: rand::random_range(1..=u128::MAX),
+            cluster_id: crate::cluster_id::generate(&mut rand::rng()),
             node_id: rand::random_range(1..=u64::MAX),
             store_uuid: rand::random(),
             hash_seed: rand::random(),

@@ -84,7 +84,7 @@ async fn turns_one_disk_of_three_into_a_new_cluster() {
     assert!(matches!(disk.assess(&lost), RecoveryAssessment::Lost(_)));
     let error = SurvivingDisk::open(dir.path()).err().unwrap().to_string();
     assert!(error.contains("in use by another process: stop the node"), "{error}");
-    let done = disk.recover(NEW).unwrap();
+    let done = disk.recover_as(NEW).unwrap();
     assert_eq!((done.cluster_id, done.entries, done.digest), (NEW, 1, digest));
     serves(dir.path(), digest).await;
     // A second recovery is refused.
@@ -104,7 +104,7 @@ async fn resumes_an_interrupted_recovery() {
     let disk = opened(dir.path());
     assert_eq!((disk.summary().cluster_id, disk.summary().digest), (Some(OLD), digest));
     assert_eq!(disk.summary().members.len(), 3);
-    disk.recover(NEW).unwrap();
+    disk.recover_as(NEW).unwrap();
     serves(dir.path(), digest).await;
     // Interrupted after the identity: the disk belongs to the new cluster and can be started.
     let (dir, digest) = one_of_three().await;
@@ -118,8 +118,8 @@ async fn resumes_an_interrupted_recovery() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaves_no_snapshot_of_the_old_cluster_on_the_disk() {
     let (dir, _) = one_of_three().await;
-    opened(dir.path()).recover(9).unwrap();
-    opened(dir.path()).recover(NEW).unwrap();
+    opened(dir.path()).recover_as(9).unwrap();
+    opened(dir.path()).recover_as(NEW).unwrap();
     assert_eq!(std::fs::read_dir(dir.path().join("snapshots")).unwrap().count(), 1);
 }
 

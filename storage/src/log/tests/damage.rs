@@ -59,7 +59,7 @@ impl Subject {
             }
             Err(error @ OpenError::Refused { .. }) => {
                 let text = error.to_string();
-                assert!(text.contains(dir.to_str().unwrap()) && text.contains("--bootstrap=never"), "{text}");
+                assert!(text.contains(dir.to_str().unwrap()), "{text}");
                 false
             }
             Err(failed) => panic!("{what}: {failed}"),

@@ -7,7 +7,7 @@ use std::error::Error;
 use std::path::PathBuf;
 use tonic_prost_build::Config;
 
-const FILES: &[&str] = &["prefixd/live/v1/live.proto", "prefixd/node/v1/node.proto", "prefixd/admin/v1/admin.proto"];
+const FILES: &[&str] = &["prefixd/live/v1/live.proto", "prefixd/node/v2/node.proto", "prefixd/admin/v1/admin.proto"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
@@ -32,6 +32,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         imported.service.clear();
     }
     let mut prost = Config::new();
-    prost.bytes([".prefixd.node.v1"]);
+    prost.bytes([".prefixd.node.v2"]);
     codegen::generate(descriptors, tonic.include_file("packages.rs"), prost, &out)
 }

@@ -49,9 +49,9 @@ pub enum Command {
     ChangeTemplate(TemplateChange),
     /// Replaces the engine overrides, if the revision is the next one.
     SetEngineOverrides(EngineOverrides),
-    /// Replaces the weights by which the cap chooses a tenant. Needs [`crate::shares::FEATURE_LEVEL`].
+    /// Replaces the weights by which the cap chooses a tenant.
     SetEntryWeights(EntryWeights),
-    /// A step of a restore. Needs [`crate::restore::FEATURE_LEVEL`].
+    /// A step of a restore.
     Restore(Box<RestoreStep>),
 }
 

@@ -6,9 +6,6 @@ use crate::period;
 use crate::rows::{EntryPage, StatsRow};
 use serde::{Deserialize, Serialize};
 
-/// Feature level that these commands need.
-pub const FEATURE_LEVEL: u32 = 3;
-
 /// One command of a restore.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RestoreStep {

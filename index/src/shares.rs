@@ -8,8 +8,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Feature level from which entries have weights, and the memory for each tenant's names is limited.
-pub const FEATURE_LEVEL: u32 = 2;
 /// Bytes of an entry whose memory wasn't measured.
 pub const USUAL_ENTRY_BYTES: u64 = 32;
 /// Weight of one byte. Weights are finer than bytes, because an entry can take less than a byte if many replicas share

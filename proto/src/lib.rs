@@ -24,8 +24,8 @@ pub use prefixd_api::{
 pub use generated::prefixd::admin::v1 as admin;
 /// Live state that nodes share, `prefixd.live.v1`.
 pub use generated::prefixd::live::v1 as live;
-/// Calls between nodes, `prefixd.node.v1`.
-pub use generated::prefixd::node::v1 as node;
+/// Calls between nodes, `prefixd.node.v2`.
+pub use generated::prefixd::node::v2 as node;
 
 #[expect(
     missing_docs,

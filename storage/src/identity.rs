@@ -15,7 +15,7 @@ use crate::log::LogPos;
 const IDENTITY_MAGIC: Magic = *b"PFID";
 const PROMISE_MAGIC: Magic = *b"PFPR";
 const PEER_DISKS_MAGIC: Magic = *b"PFPD";
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
 const FILE_LIMIT_BYTES: usize = 1 << 20;
 
 /// Identity of a node with its data directory.
@@ -87,7 +87,7 @@ pub enum IdentityError {
         /// Error of the system.
         source: io::Error,
     },
-    /// The content of the file is damaged, of a later release, or too large to be read back.
+    /// The content of the file is damaged, of another release, or too large to be read back.
     #[error("{}: {source}{}", path.display(), remedy(source))]
     Unreadable {
         /// Path of the file.
@@ -128,7 +128,9 @@ pub enum IdentityError {
 /// Returns what an operator can do about an unreadable file.
 fn remedy(error: &CodecError) -> &'static str {
     match error {
-        CodecError::UnsupportedVersion { .. } => ". Start this node with the release that wrote the file",
+        CodecError::UnsupportedVersion { .. } => {
+            ". Start this node with the release that wrote the file, or with another --data-dir"
+        }
         _ => "",
     }
 }

@@ -25,7 +25,6 @@ mod live_state;
 mod lost_disks;
 mod maintenance;
 mod membership_changes;
-mod mixed_versions;
 mod operator;
 mod policy_file;
 mod policy_push;

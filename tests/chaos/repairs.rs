@@ -64,7 +64,7 @@ async fn a_restore_outlives_its_command_and_is_repeated_after_the_leader_dies() 
     let saved = Producer::new(0);
     saved.report_all(&cluster, 0, 0..10).await;
     fill(&cluster).await;
-    let before = cluster.wait_status(0, "the feature level", |status| status.feature_level >= 3).await;
+    let before = cluster.nodes[0].status().await.unwrap();
     let file = cluster.root().join("backup");
     back_up(&cluster, &file).await;
     let later = Producer::new(1);
@@ -135,7 +135,6 @@ async fn a_restore_refuses_bad_files_and_says_what_has_expired() {
     let start = async |flag: &str| {
         let mut cluster = Cluster::new(1, &[flag]);
         cluster.start().await;
-        cluster.wait_status(0, "the feature level", |status| status.feature_level >= 3).await;
         cluster
     };
     let has_quota = async |cluster: &Cluster| ctl_ok(cluster, 0, &["policy", "get"]).await.contains("saved");

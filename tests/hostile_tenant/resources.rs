@@ -118,7 +118,6 @@ async fn expensive_entries_displace_only_their_own_tenant() {
     let _alone = MACHINE.lock().await;
     let mut cluster = Cluster::new(1, &["--max-index-bytes=2MiB"]);
     cluster.start().await;
-    cluster.wait_status(0, "the feature level", |status| status.feature_level >= 2).await;
     let node = &cluster.nodes[0];
     report(node, vec![update("honest", "r", vec![chain(hashes(0, HONEST_BLOCKS))])]).await;
 

@@ -6,7 +6,7 @@ use crate::reporter::{Identity, Reporter};
 use crate::subscription::Position;
 use prefixd_kinds::metrics::MAX_RANKS;
 use prefixd_storage::atomic_file::{read_synced, write_atomically};
-use prefixd_storage::codec::{self, Magic};
+use prefixd_storage::codec::{self, CodecError, Magic};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::fs::{self, DirBuilder, File};
@@ -20,7 +20,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 const MAGIC: Magic = *b"PXSB";
 /// Version of the format. Raise it with every change of [`BlockMap`]'s fields, and keep reading released versions.
-const VERSION: u16 = 2;
+const VERSION: u16 = 3;
 /// Largest file.
 const MAX_BYTES: usize = 2 << 30;
 const EXTENSION: &str = "blocks";
@@ -109,7 +109,7 @@ impl StateFile {
     /// the file system.
     ///
     /// # Errors
-    /// The folder can't be created, or other users can write to it.
+    /// The folder can't be created, other users can write to it, or the file has another version and must be kept.
     pub(crate) fn open(dir: &Path, identity: &Identity, max_bytes: usize) -> io::Result<(Self, Option<Saved>)> {
         DirBuilder::new().recursive(true).mode(PRIVATE_DIR_MODE).create(dir)?;
         let folder = fs::metadata(dir)?;
@@ -121,10 +121,16 @@ impl StateFile {
         let Identity { tenant_id, model_id, replica, .. } = identity;
         let names = format!("{:?}", [tenant_id, model_id, &replica.replica_id, &replica.hash_scheme]);
         let path = dir.join(format!("{:032x}.{EXTENSION}", xxh3_128(names.as_bytes())));
-        let saved = read(&path, max_bytes).unwrap_or_else(|error| {
-            tracing::warn!(file = %path.display(), %error, "ignoring the blocks that the last sidecar saved");
-            None
-        });
+        let saved = match read(&path, max_bytes) {
+            Ok(saved) => saved,
+            Err(error) if is_other_version(&error) => {
+                return Err(io::Error::other(format!("{error}; delete {} and restart", path.display())));
+            }
+            Err(error) => {
+                tracing::warn!(file = %path.display(), %error, "ignoring the blocks that the last sidecar saved");
+                None
+            }
+        };
         remove_old_files(dir);
         Ok((Self { path, saved: None, saved_at: Instant::now(), writing: None }, saved))
     }
@@ -179,6 +185,10 @@ fn read(path: &Path, max_bytes: usize) -> io::Result<Option<Saved>> {
     Ok(Some(Saved { map: saved.map.restored(), ..saved }))
 }
 
+fn is_other_version(error: &io::Error) -> bool {
+    matches!(error.get_ref().and_then(|cause| cause.downcast_ref()), Some(CodecError::UnsupportedVersion { .. }))
+}
+
 /// Keeps only the newest files in the folder of one engine, up to `max_bytes`. An engine that keeps renaming its model
 /// would fill the disk. Blocks on the file system.
 pub fn trim_folder(dir: &Path, max_bytes: usize) {
@@ -215,6 +225,20 @@ fn remove_old_files(dir: &Path) {
 mod tests {
     use super::*;
     use prefixd_test_support::fixtures::{children, releases};
+
+    #[test]
+    fn replaces_a_damaged_file_but_no_file_of_another_version() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || StateFile::open(dir.path(), &Identity::default(), MAX_BYTES);
+        let path = open().unwrap().0.path;
+        for version in [VERSION - 1, VERSION + 1] {
+            fs::write(&path, codec::encode(MAGIC, version, "other blocks").unwrap()).unwrap();
+            let error = open().err().unwrap().to_string();
+            assert!(error.contains(&format!("format version {version} is not readable")), "{error}");
+        }
+        fs::write(&path, "damaged").unwrap();
+        assert!(open().unwrap().1.is_none());
+    }
 
     #[test]
     fn reads_the_files_of_released_versions() {

@@ -9,7 +9,7 @@ use crate::apply::Index;
 use crate::apply::registry::CatalogGuard;
 use crate::delta::Update;
 use crate::engine::Registration;
-use crate::shares::{self, TenantMemory};
+use crate::shares::TenantMemory;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -82,8 +82,7 @@ impl Index {
     /// Bytes that the names of one tenant may take; `None` for no limit.
     fn max_name_bytes(&self) -> Option<u64> {
         let max_bytes = self.meta.byte_limit()?;
-        let is_limited = self.meta.feature_level >= shares::FEATURE_LEVEL;
-        is_limited.then(|| (max_bytes / NAME_BYTES_DIVISOR).max(MIN_NAME_BYTES))
+        Some((max_bytes / NAME_BYTES_DIVISOR).max(MIN_NAME_BYTES))
     }
 
     /// True if the tenant may have more names, or the update adds none. Before refusing an update, runs the evictions

@@ -59,19 +59,17 @@ fn the_memory_of_the_tenants_adds_up_to_that_of_the_index() {
 }
 
 #[test]
-fn a_tenant_with_too_many_names_gets_no_new_ones_from_level_2() {
+fn a_tenant_with_too_many_names_gets_no_new_ones() {
     let with_adapter = |number: u64| update(&format!("{number:01000}"), &[(number.to_be_bytes(), 16)]);
-    for (feature_level, expected) in [(1, 0), (2, 1)] {
-        let mut index = Index::new(1);
-        let meta = ClusterMeta { feature_level, max_bytes: 16 << 20, ..ClusterMeta::default() };
-        apply(&mut index, Command::ClusterMeta(meta));
-        for number in 0..3_000 {
-            report(&mut index, with_adapter(number));
-        }
-        assert_eq!(report(&mut index, with_adapter(3_000)).refused, expected);
-        assert_eq!(report(&mut index, Update { replica: "new".into(), ..with_adapter(0) }).refused, expected);
-        assert_eq!(report(&mut index, Update { scheme: "new".into(), ..with_adapter(0) }).refused, expected);
-        assert_eq!(report(&mut index, with_adapter(0)).refused, 0);
-        assert_eq!(report(&mut index, Update { tenant: "other".into(), ..with_adapter(3_000) }).refused, 0);
+    let mut index = Index::new(1);
+    let meta = ClusterMeta { max_bytes: 16 << 20, ..ClusterMeta::default() };
+    apply(&mut index, Command::ClusterMeta(meta));
+    for number in 0..3_000 {
+        report(&mut index, with_adapter(number));
     }
+    assert_eq!(report(&mut index, with_adapter(3_000)).refused, 1);
+    assert_eq!(report(&mut index, Update { replica: "new".into(), ..with_adapter(0) }).refused, 1);
+    assert_eq!(report(&mut index, Update { scheme: "new".into(), ..with_adapter(0) }).refused, 1);
+    assert_eq!(report(&mut index, with_adapter(0)).refused, 0);
+    assert_eq!(report(&mut index, Update { tenant: "other".into(), ..with_adapter(3_000) }).refused, 0);
 }

@@ -134,7 +134,7 @@ impl Context {
                 continue;
             }
             self.record_answer(sample.status.node_id, sample.received_at);
-            if let Some(progress) = sample.status.progress.or_else(|| estimate_leader_progress(&sample.status)) {
+            if let Some(progress) = sample.status.progress {
                 self.record_progress(&progress, sample.asked_at);
             }
         }
@@ -171,11 +171,4 @@ impl Context {
         let age = if is_only_voter { Duration::ZERO } else { metrics.last_quorum_acked.as_ref()?.elapsed() };
         Some(CommitPoint { at: now.checked_sub(age)?, index: committed.index })
     }
-}
-
-/// Estimates the progress of a leader whose release doesn't send it, during a rolling upgrade. Such a leader is assumed
-/// to be current.
-fn estimate_leader_progress(status: &wire::PeerStatusResponse) -> Option<wire::Progress> {
-    let is_leader = status.has_leader && status.leader == Some(status.node_id);
-    is_leader.then(|| wire::Progress { commit_index: status.committed_index, ..wire::Progress::default() })
 }

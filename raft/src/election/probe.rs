@@ -39,8 +39,6 @@ pub(crate) struct ProbeAnswer {
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ProbeResult {
     Answered(ProbeAnswer),
-    /// The node runs, but its release has no probes.
-    Unsupported,
     /// The call failed or timed out.
     Failed,
 }
@@ -62,8 +60,7 @@ impl ProbeAnswer {
     pub(crate) fn from_wire(response: wire::ProbeResponse) -> Self {
         Self {
             is_leader: response.is_leader,
-            // An older release sends only the successor, which implies that it is leaderless.
-            is_leaderless: response.is_leaderless || response.successor.is_some(),
+            is_leaderless: response.is_leaderless,
             is_candidate: response.is_candidate,
             successor: response.successor,
             last_log_pos: response.last.map(|last| LogPos { term: last.term, index: last.index }),

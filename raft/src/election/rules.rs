@@ -210,15 +210,13 @@ impl Rules {
         peer.is_probing = false;
         // A probe from before the current vote says nothing about the current leader.
         let Some(sent_at) = peer.sent_at else { return };
-        peer.last_answer = match result {
-            ProbeResult::Answered(answer) => Some(TimedAnswer { answer, sent_at }),
-            ProbeResult::Unsupported | ProbeResult::Failed => None,
-        };
-        if result == ProbeResult::Failed {
-            peer.failures = peer.failures.saturating_add(1);
-        } else {
+        if let ProbeResult::Answered(answer) = result {
+            peer.last_answer = Some(TimedAnswer { answer, sent_at });
             peer.failures = 0;
             peer.answered_at = Some(now);
+        } else {
+            peer.last_answer = None;
+            peer.failures = peer.failures.saturating_add(1);
         }
     }
 

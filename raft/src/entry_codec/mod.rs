@@ -21,7 +21,7 @@ use std::sync::Arc;
 use stored_command::StoredCommand;
 
 /// Highest feature level (the cluster-wide version of the commands) that this release reads and writes.
-pub const FEATURE_MAX: u32 = 3;
+pub const FEATURE_MAX: u32 = 1;
 const COMMAND_MAGIC: [u8; 4] = *b"PXCM";
 /// Marks [`StoredMembers`] in the log, and [`ManifestMembers`] in a manifest. The location determines the layout.
 const MEMBERSHIP_MAGIC: [u8; 4] = *b"PXMB";

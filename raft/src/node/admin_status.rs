@@ -39,7 +39,7 @@ impl Node {
             log_bytes: status.log_bytes,
             snapshot_bytes: status.snapshot_bytes,
             digest: status.digest.to_be_bytes().to_vec(),
-            stale_ms: Some(status.stale_ms),
+            stale_ms: status.stale_ms,
             ready: status.ready,
             unready_reason: status.problem.unwrap_or_default(),
             cluster_time_us: status.cluster_time_us.unwrap_or(0),

@@ -14,7 +14,7 @@ use prefixd_index::IndexStatus;
 use prefixd_index::command::{ClusterMeta, Command};
 use prefixd_index::limits::MAX_INDEX_BYTES;
 use prefixd_index::shares::{
-    self, EntryWeights, MAX_WEIGHTS, TenantMemory, USUAL_ENTRY_BYTES, USUAL_WEIGHT, WEIGHT_PER_BYTE,
+    EntryWeights, MAX_WEIGHTS, TenantMemory, USUAL_ENTRY_BYTES, USUAL_WEIGHT, WEIGHT_PER_BYTE,
 };
 use prefixd_proto::finding::{Finding, Severity};
 use std::cmp::Reverse;
@@ -38,7 +38,7 @@ pub(super) async fn propose_parameters(context: &Context, write: &WritePath, sum
     let status = context.state.published.view.load().status();
     // Weights that are in force must be withdrawn once the index has room again.
     let weights_matter = is_half_full(&status, max_bytes) || summary.has_weights;
-    let memory_cap = if weights_matter && current.feature_level >= shares::FEATURE_LEVEL {
+    let memory_cap = if weights_matter {
         let Some(measured) = measure_tenants(context).await else { return };
         if let Some(weights) = new_weights(max_bytes, &measured) {
             write.propose_best_effort(Command::SetEntryWeights(weights)).await;

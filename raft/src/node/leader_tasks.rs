@@ -49,7 +49,7 @@ pub(super) async fn run(inner: Arc<Inner>) {
         }
         let now = Instant::now();
         tasks.sweep_if_due(now, &summary, *metrics.membership_config.log_id()).await;
-        tasks.maintain_membership_if_due(now, &summary).await;
+        tasks.maintain_membership_if_due(now).await;
         tasks.audit_if_due(now).await;
     }
 }
@@ -101,14 +101,12 @@ impl<'a> LeaderTasks<'a> {
     }
 
     /// Finishes a pending change, removes stale learners, raises the feature level, and records missing addresses.
-    async fn maintain_membership_if_due(&mut self, now: Instant, summary: &StateSummary) {
+    async fn maintain_membership_if_due(&mut self, now: Instant) {
         if now < self.next_membership_check {
             return;
         }
-        let Inner { context, membership, write, .. } = self.node;
-        // Try to raise the feature level at every tick until a member blocks it, so that a new cluster doesn't wait.
-        let may_upgrade = summary.meta.feature_level < context.config.feature_max && self.upgrade_blocker.is_none();
-        self.next_membership_check = now + if may_upgrade { TICK } else { MEMBERSHIP_INTERVAL };
+        let Inner { membership, write, .. } = self.node;
+        self.next_membership_check = now + MEMBERSHIP_INTERVAL;
         membership.try_finish_joint_change().await;
         membership.try_remove_stale_learners().await;
         let propose = async |command| write.propose_best_effort(command).await;

@@ -48,26 +48,22 @@ impl Voter for Inner {
         let Some(Probe { addr, mut client, request }) = self.prepare_probe(id) else { return ProbeResult::Failed };
         let timeout = call_timeout(&self.context.config.timing);
         let asked_at = Instant::now();
-        let result = match tokio::time::timeout(timeout, client.probe(request)).await {
+        match tokio::time::timeout(timeout, client.probe(request)).await {
             Ok(Ok(response)) => {
                 let response = response.into_inner();
                 if let Some(progress) = &response.progress {
                     self.context.record_progress(progress, asked_at);
                 }
+                self.context.record_answer(id, Instant::now());
                 ProbeResult::Answered(ProbeAnswer::from_wire(response))
             }
-            Ok(Err(status)) if status.code() == Code::Unimplemented => ProbeResult::Unsupported,
             Ok(Err(status)) if status.code() == Code::FailedPrecondition => {
                 // Another node has the address now, and would keep the connection open.
                 self.context.dialer.forget(&addr);
                 ProbeResult::Failed
             }
             Ok(Err(_)) | Err(_) => ProbeResult::Failed,
-        };
-        if result != ProbeResult::Failed {
-            self.context.record_answer(id, Instant::now());
         }
-        result
     }
 }
 

@@ -23,7 +23,8 @@ use tokio_stream::wrappers::ReceiverStream;
 
 const RECORD_MAGIC: [u8; 4] = *b"PXSR";
 const MANIFEST_MAGIC: [u8; 4] = *b"PXSM";
-const VERSION: u16 = 1;
+const RECORD_VERSION: u16 = 1;
+const MANIFEST_VERSION: u16 = 2;
 /// Largest encoded record.
 const MAX_RECORD_BYTES: usize = 1 << 20;
 /// Target size of a chunk on the network.
@@ -198,22 +199,22 @@ pub(crate) fn verify_digest<E: Into<BoxError>>(
 
 /// Encodes a manifest for the network.
 pub(crate) fn encode_manifest(manifest: &SnapshotManifest) -> io::Result<Vec<u8>> {
-    codec::encode(MANIFEST_MAGIC, VERSION, manifest).map_err(invalid_data)
+    codec::encode(MANIFEST_MAGIC, MANIFEST_VERSION, manifest).map_err(invalid_data)
 }
 
 /// Decodes a manifest from the network.
 pub(crate) fn decode_manifest(bytes: &[u8]) -> io::Result<SnapshotManifest> {
-    codec::decode(MANIFEST_MAGIC, VERSION..=VERSION, bytes).map_err(invalid_data)
+    codec::decode(MANIFEST_MAGIC, MANIFEST_VERSION..=MANIFEST_VERSION, bytes).map_err(invalid_data)
 }
 
 /// Encodes a record of the index.
 pub(crate) fn encode_record(record: &SnapshotRecord) -> io::Result<Vec<u8>> {
-    codec::encode_within(RECORD_MAGIC, VERSION, record, MAX_RECORD_BYTES).map_err(invalid_data)
+    codec::encode_within(RECORD_MAGIC, RECORD_VERSION, record, MAX_RECORD_BYTES).map_err(invalid_data)
 }
 
 /// Decodes a record of a generation or a backup.
 pub(crate) fn decode_record(bytes: &[u8]) -> io::Result<SnapshotRecord> {
-    codec::decode_within(RECORD_MAGIC, VERSION..=VERSION, bytes, MAX_RECORD_BYTES).map_err(invalid_data)
+    codec::decode_within(RECORD_MAGIC, RECORD_VERSION..=RECORD_VERSION, bytes, MAX_RECORD_BYTES).map_err(invalid_data)
 }
 
 fn decode_records<E: Into<BoxError>>(

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Durations on the leader. Protobuf decodes them as zero if the leader's release doesn't send them.
+/// Durations on the leader.
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct LeaderTimes {
     /// From the proposal of the log entry until a quorum has stored it.

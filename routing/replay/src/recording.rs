@@ -277,11 +277,11 @@ mod tests {
     }
 
     #[test]
-    fn an_old_recording_with_a_torn_first_line_is_read_and_its_speed_is_an_assumption() {
-        let text = concat!(
-            r#"{"timestamp":5,"fleet":"default/m","input_length":400,"output_length":9,"cached_length":0,"#,
-            r#""prefixes":[[1,1600]],"engines":2,"engine":{"step_us":7.0,"token_us":3.0},"prefill_us":null}"#
-        );
+    fn a_recording_with_a_torn_first_line_is_read_and_its_speed_is_an_assumption() {
+        let mut without_times = TraceLine { fleet: "default/m".into(), engines: 2, ..line(400, 0, &[(1, 1_600)]) };
+        without_times.engine.step_us = Some(7.0);
+        without_times.engine.token_us = Some(3.0);
+        let text = serde_json::to_string(&without_times).unwrap();
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, format!("{}\n{text}\n", &text[9..])).unwrap();
         assert!(is_recording(file.path()));

@@ -16,8 +16,8 @@ pub(crate) struct Evidence {
     pub(crate) outline: Outline,
     /// Hash of the client.
     pub(crate) client: u64,
-    /// The request's session, for a trace; `None` from older nodes.
-    pub(crate) session: Option<SessionHashes>,
+    /// The request's session, for a trace.
+    pub(crate) session: SessionHashes,
     /// Key of the replica that computed the prompt.
     pub(crate) replica: Arc<str>,
     /// Number of the replicas that could have.
@@ -26,7 +26,6 @@ pub(crate) struct Evidence {
     pub(crate) capacity_tokens: u32,
     pub(crate) block_tokens: u32,
     /// Number of the replica's slots; 0 if its kind of engine has none.
-    #[serde(default)]
     pub(crate) slots: u32,
     /// True if the engine doesn't look up exactly the outlined prompt, as for a batch or after a stored response.
     pub(crate) is_irregular: bool,

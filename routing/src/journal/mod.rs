@@ -296,12 +296,7 @@ impl Journal {
         let now_s = now_s();
         self.comparisons.watch_keys(state.latest.iter().map(|(record, _)| &**record));
         for lines in heard {
-            for mut entry in serde_json::Deserializer::from_slice(&lines).into_iter::<Entry>().map_while(Result::ok) {
-                // Older nodes record no causes.
-                let queue_us = entry.record.queue_us;
-                if queue_us > 0 && entry.record.waits.total_us() == 0 {
-                    Arc::make_mut(&mut entry.record).waits.add(WaitCause::Unknown, queue_us);
-                }
+            for entry in serde_json::Deserializer::from_slice(&lines).into_iter::<Entry>().map_while(Result::ok) {
                 if let Some(evidence) = &entry.evidence {
                     state.history.hear(&entry.record, evidence);
                 }

@@ -31,7 +31,6 @@ pub struct Summary {
     /// The causes that have computed tokens, the largest first.
     pub causes: Vec<CauseRow>,
     /// The causes for which requests wait or have waited. The causes with the most waiting requests come first.
-    #[serde(default)]
     pub waits: Vec<WaitRow>,
     /// The largest avoidable cause.
     pub advice: Option<Advice>,
@@ -63,13 +62,10 @@ pub struct Totals {
     /// Generated tokens.
     pub output_tokens: u64,
     /// The part of `prompt_tokens` that is estimated.
-    #[serde(default)]
     pub estimated_prompt_tokens: u64,
     /// The part of `output_tokens` that is estimated.
-    #[serde(default)]
     pub estimated_output_tokens: u64,
     /// Number of the requests that waited in prefixd or at an engine.
-    #[serde(default)]
     pub waited_requests: u64,
 }
 
@@ -85,7 +81,6 @@ pub struct Point {
     /// See [`Summary::wait_p95_us`].
     pub wait_p95_us: Option<u64>,
     /// Failed requests by status. A response that broke off has a status below 400.
-    #[serde(default)]
     pub errors: BTreeMap<u16, u64>,
 }
 

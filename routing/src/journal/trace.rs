@@ -18,7 +18,7 @@ const MAX_QUEUED: usize = 1_024;
 /// Size of the file at which the recording ends.
 const MAX_FILE_BYTES: u64 = 1 << 30;
 
-/// One line of a recorded trace. Older traces lack some fields, which then have their defaults.
+/// One line of a recorded trace.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct TraceLine {
     /// Arrival in milliseconds since the Unix epoch.
@@ -32,11 +32,10 @@ pub struct TraceLine {
     /// Prompt tokens that were cached.
     pub cached_length: u32,
     /// True if neither the response nor KV events confirm `cached_length`.
-    #[serde(default)]
     pub is_cached_length_estimated: bool,
     /// Keyed hash and size in bytes of the prompt's prefixes, the shortest first.
     pub prefixes: Vec<(u64, u32)>,
-    /// Keyed hashes by which sticky sessions would route the request; `None` in older traces.
+    /// Keyed hashes by which sticky sessions would route the request; `None` if it is unserved.
     pub session: Option<SessionHashes>,
     /// Number of the engines that could have served the request.
     pub engines: usize,
@@ -45,23 +44,18 @@ pub struct TraceLine {
     /// Keyed hash of the name of its replica.
     pub replica: Option<u64>,
     /// Number of the slots of that replica; 0 if its kind of engine has none.
-    #[serde(default)]
     pub reported_slots: u32,
     /// The policy that chose the replica.
     pub routing: Option<Policy>,
     /// True if one engine computed the prompt, and another engine the answer.
-    #[serde(default)]
     pub has_separate_prefill: bool,
     /// Microseconds from the arrival to the end of the response.
-    #[serde(default)]
     pub duration_us: u64,
     /// Microseconds from the arrival to the first token of a stream.
     pub first_token_us: Option<u64>,
     /// The part of both times that the request spent in the node's queue and in earlier attempts.
-    #[serde(default)]
     pub held_us: u64,
     /// True if the request was refused, failed or was abandoned. Only its time and its fleet are known.
-    #[serde(default)]
     pub is_unserved: bool,
 }
 
@@ -110,7 +104,7 @@ impl TraceRecorder {
             cached_length: input_length.saturating_sub(record.computed_tokens()),
             is_cached_length_estimated: record.cached_tokens.is_none() && record.is_prediction_estimated,
             prefixes: evidence.outline.prefixes.clone(),
-            session: evidence.session.clone(),
+            session: Some(evidence.session.clone()),
             engines: evidence.replicas,
             engine: tenant.measured(&evidence.replica),
             replica: Some(xxh3_64(evidence.replica.as_bytes())),

@@ -92,8 +92,7 @@ fn claim(claim: &Claim) -> wire::Claim {
         digest: claim.digest,
         pool: claim.pool,
         client: claim.client,
-        priority: claim.priority.max(0).unsigned_abs(),
-        negative_priority: claim.priority.min(0).unsigned_abs(),
+        priority: claim.priority,
         weight: claim.weight.into(),
         policy: claim.policy as u32,
         session: claim.session.current,
@@ -113,7 +112,7 @@ fn read_claim(claim: wire::Claim) -> Option<Claim> {
         digest: claim.digest,
         pool: claim.pool,
         client: claim.client,
-        priority: i32::from(u8::try_from(claim.priority).ok()?) - i32::try_from(claim.negative_priority).ok()?,
+        priority: claim.priority.clamp(-i32::MAX, u8::MAX.into()),
         weight: claim.weight.try_into().ok()?,
         policy: Policy::ALL.get(claim.policy as usize).copied().unwrap_or_default(),
         session: Session { current: claim.session, history: claim.session_history, previous: claim.previous_session },
@@ -226,7 +225,7 @@ fn order(order: Order) -> wire::Order {
 fn read_order(order: wire::Order) -> Order {
     match order {
         wire::Order::Unchanged => Order::Unchanged,
-        wire::Order::Held | wire::Order::Priority => Order::Held,
+        wire::Order::Held => Order::Held,
     }
 }
 
@@ -297,7 +296,7 @@ pub(super) fn read_progress(message: wire::Progress) -> Option<(RequestId, Progr
 
 pub(super) fn history(replica: &str, history: &History) -> wire::History {
     let History { sent_tokens, token_time_weight, token_time_product } = *history;
-    wire::History { engine: replica.to_owned(), sent_tokens, sent_uncached: 0.0, token_time_weight, token_time_product }
+    wire::History { engine: replica.to_owned(), sent_tokens, token_time_weight, token_time_product }
 }
 
 pub(super) fn read_history(history: wire::History) -> (Arc<str>, History) {

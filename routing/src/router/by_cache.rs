@@ -176,7 +176,7 @@ impl Router {
             evidence = Some(Box::new(Evidence {
                 outline: Outline::new(&first.digests, scope),
                 client: request.client.id.0,
-                session: Some(session),
+                session,
                 replica: Arc::clone(&selection.computing().key),
                 replicas: candidates.pool_size(),
                 capacity_tokens: selection.computing().capacity_tokens(),

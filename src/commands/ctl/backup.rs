@@ -81,7 +81,7 @@ pub(super) async fn run(args: &Args, backup: &Backup, mut node: AdminClient<Chan
 /// Warns if the node may lack recent changes. The backup is still taken, because no other node may be left.
 async fn warn_if_stale(args: &Args, node: &mut AdminClient<Channel>) -> Result<()> {
     let status = node.status(args.request(StatusRequest {})).await?.into_inner();
-    let age = match status.stale_ms() {
+    let age = match status.stale_ms {
         ..BEHIND_MS => return Ok(()),
         UNKNOWN_STALE_MS.. => "of unknown age".to_owned(),
         stale_ms => format!("up to {} old", duration(stale_ms * 1_000)),

@@ -27,9 +27,7 @@ pub(super) fn status(status: &StatusResponse, polled: &[MemberStatus], findings:
     line("role", format!("{}, term {}", status.role, status.term));
     line("leader", status.leader.map_or_else(|| "unknown".into(), |id| name_and_id(&status.members, id)));
     line("ready", readiness(status));
-    if let Some(stale_ms) = status.stale_ms {
-        line("staleness", staleness(stale_ms));
-    }
+    line("staleness", staleness(status.stale_ms));
     let last = status.last_log_index;
     let committed = status.committed_index;
     let applied = status.applied_index;
@@ -231,7 +229,7 @@ mod tests {
             log_bytes: 3 << 19,
             digest: vec![1; 16],
             ready: true,
-            stale_ms: Some(120),
+            stale_ms: 120,
             cluster_time_us: 1_000,
             wall_us: 6_000,
             ..Default::default()

@@ -25,13 +25,13 @@ pub enum BackupError {
         /// First four bytes of the file.
         found: Magic,
     },
-    /// A later release wrote the backup.
+    /// This release can't read the format of the backup.
     #[error(
         "{}: backup format version {found} is not readable by this release, which reads {oldest} to {newest}; use the \
-         release that wrote it, or a later one",
+         release that wrote it",
         path.display()
     )]
-    LaterRelease {
+    UnsupportedVersion {
         /// Path of the file.
         path: PathBuf,
         /// Version that was found.

@@ -11,8 +11,8 @@ use crate::codec::{self, CodecError, HEADER_BYTES, Magic, OVERHEAD_BYTES};
 use crate::log::LogPos;
 
 /// Version of the format that this release writes.
-pub const FORMAT_VERSION: u16 = 1;
-const READABLE_VERSIONS: RangeInclusive<u16> = 1..=FORMAT_VERSION;
+pub const FORMAT_VERSION: u16 = 2;
+const READABLE_VERSIONS: RangeInclusive<u16> = FORMAT_VERSION..=FORMAT_VERSION;
 const MAGIC: Magic = *b"PFBK";
 const BODY_LIMIT_BYTES: usize = 1 << 20;
 
@@ -61,7 +61,7 @@ impl BackupHeader {
         let to_backup_error = |source| match source {
             CodecError::WrongMagic { found, .. } => BackupError::NotABackup { path: path.to_owned(), found },
             CodecError::UnsupportedVersion { found, oldest, newest } => {
-                BackupError::LaterRelease { path: path.to_owned(), found, oldest, newest }
+                BackupError::UnsupportedVersion { path: path.to_owned(), found, oldest, newest }
             }
             other => BackupError::damaged(path, 0, Damage::Header(other)),
         };

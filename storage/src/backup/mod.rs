@@ -2,7 +2,7 @@
 //! `docs/back-up-and-restore.md` describes the format.
 //!
 //! Reader and writer hold one chunk in memory. The reader checks each length against a limit before it allocates, and
-//! refuses a file that is incomplete, changed, or of a later release. Records are sequences of bytes to this module.
+//! refuses a file that is incomplete, changed, or of another version. Records are sequences of bytes to this module.
 
 mod chunk;
 mod error;

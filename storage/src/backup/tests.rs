@@ -128,16 +128,18 @@ fn refuses_added_reordered_and_missing_chunks() {
 }
 
 #[test]
-fn refuses_other_files_and_later_versions() {
+fn refuses_other_files_and_versions() {
     let error = read(b"PK\x03\x04 a zip archive").unwrap_err().to_string();
     assert!(error.contains("nightly.pfbk: not a prefixd backup") && error.contains(r#""PK\x03\x04""#), "{error}");
     let mut damaged = small();
     damaged[4] = 9;
     let error = read(&damaged).unwrap_err().to_string();
     assert!(error.contains("checksum mismatch"), "{error}");
-    let later = crate::codec::encode(*damaged.first_chunk::<4>().unwrap(), 9, "a later header").unwrap();
-    let error = read(&later).unwrap_err().to_string();
-    assert!(error.contains("format version 9") && error.contains("reads 1 to 1"), "{error}");
+    for version in [1, 9] {
+        let other = crate::codec::encode(*damaged.first_chunk::<4>().unwrap(), version, "another header").unwrap();
+        let error = read(&other).unwrap_err().to_string();
+        assert!(error.contains(&format!("format version {version}")) && error.contains("reads 2 to 2"), "{error}");
+    }
     let missing = BackupReader::open(Path::new("/nonexistent/nightly.pfbk")).err().unwrap().to_string();
     assert!(missing.contains("/nonexistent/nightly.pfbk"), "{missing}");
 }

@@ -222,6 +222,18 @@ fn moves_no_files_aside_without_space_for_new_ones() {
 }
 
 #[test]
+fn an_identity_of_an_earlier_build_is_refused_and_kept() {
+    let home = used_dir();
+    let path = home.path().join(IDENTITY_FILE_NAME);
+    let earlier = crate::codec::encode(*b"PFID", 1, &identity()).unwrap();
+    fs::write(&path, &earlier).unwrap();
+    let loaded = DataDir::open(home.path()).and_then(|dir| dir.load(options));
+    let error = loaded.map(|_| ()).unwrap_err().to_string();
+    assert!(error.contains("format version 1 is not readable"), "{error}");
+    assert_eq!(fs::read(&path).unwrap(), earlier);
+}
+
+#[test]
 fn reads_the_free_bytes_of_a_file_system() {
     assert!(disk_free_bytes(std::env::temp_dir().as_path()).unwrap() > 0);
     assert!(disk_free_bytes(Path::new("/nowhere/at/all")).is_err());

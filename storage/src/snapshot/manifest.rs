@@ -20,7 +20,7 @@ pub(super) const MANIFEST_FILE_NAME: &str = "manifest";
 /// Subdirectory of a generation that holds the database.
 pub(super) const SLED_DIR_NAME: &str = "sled";
 const MAGIC: Magic = *b"PFSM";
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
 
 /// Description of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,25 +32,11 @@ pub struct SnapshotManifest {
     /// Encoded membership at that position.
     pub membership: Vec<u8>,
     /// Number of records.
-    #[serde(with = "after_unused_bytes")]
     pub records: u64,
     /// Digest of the state.
     pub digest: u128,
     /// Cluster time of the state in microseconds.
     pub time_us: u64,
-}
-
-/// Version 1 of the format has an unused byte string before `records`. It is written empty, and skipped when read.
-mod after_unused_bytes {
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    pub(super) fn serialize<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S::Error> {
-        (Vec::<u8>::new(), number).serialize(serializer)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
-        <(Vec<u8>, u64)>::deserialize(deserializer).map(|(_, number)| number)
-    }
 }
 
 /// Content of the manifest file.

@@ -31,8 +31,6 @@ pub struct Node {
     pub name: String,
     pub host: String,
     pub data_dir: PathBuf,
-    /// The executable.
-    pub binary: PathBuf,
     /// Address that the ports are bound to; `host` if there is none.
     pub bind_host: Option<String>,
     /// Command that starts the node, such as `nsenter … --`, in front of the binary.
@@ -71,7 +69,6 @@ impl Cluster {
             name: format!("n{i}"),
             host: addresses.host(i),
             data_dir: root.path().join(format!("n{i}")),
-            binary: crate::binary(),
             bind_host: None,
             launcher: Vec::new(),
             peers: list.iter().map(|j| format!("n{j}={}:9091", addresses.host(*j))).collect(),
@@ -306,11 +303,11 @@ impl Node {
         std::fs::create_dir_all(&self.data_dir).unwrap();
         let log = File::options().create(true).append(true).open(self.log_path()).unwrap();
         let mut command = match self.launcher.split_first() {
-            None => Command::new(&self.binary),
+            None => Command::new(crate::binary()),
             Some((program, arguments)) => {
                 // The launcher replaces itself by the node, so that its process id is the node's.
                 let mut command = Command::new(program);
-                command.args(arguments).arg(&self.binary);
+                command.args(arguments).arg(crate::binary());
                 command
             }
         };

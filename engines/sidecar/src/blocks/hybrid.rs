@@ -261,21 +261,6 @@ impl BlockMap {
         }
     }
 
-    /// Derives the entries of all resume points from the blocks. Older state files don't count the twins.
-    pub(super) fn recount_resume_points(&mut self) {
-        if !self.hybrid.has_groups() {
-            return;
-        }
-        for slot in 0..slot_of(self.blocks.len()) {
-            if !self.blocks[slot as usize].has(SYNTHETIC | FREE) {
-                self.change_resume_entry(slot, |_| 0);
-            }
-        }
-        for slot in 0..slot_of(self.blocks.len()) {
-            self.count_resume_point(slot, false);
-        }
-    }
-
     /// Changes the number of twins that are resume points, for the prefix of a block.
     fn change_resume_entry(&mut self, slot: Slot, twins: fn(u16) -> u16) {
         let Block { fingerprint, end_tokens, adapter, .. } = self.blocks[slot as usize];

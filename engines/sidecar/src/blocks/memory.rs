@@ -12,7 +12,6 @@ impl BlockMap {
     pub fn bytes(&self) -> usize {
         self.blocks.len() * SLOT_BYTES
             + self.adapter_bytes
-            + self.aliases.bytes()
             + self.early_chunks.allocation_size()
             + self.guesses.bytes()
             + self.hybrid.bytes()

@@ -14,7 +14,6 @@
 //! merges pages of one token into blocks. `offload` keeps the copies that survive a reset, and marks what peers can't
 //! pull. `twins` combines blocks that have different names, but the same prefix hash.
 
-mod aliases;
 mod block;
 mod changes;
 mod chunks;
@@ -36,7 +35,6 @@ pub use orphans::Orphan;
 use crate::completeness::Placement;
 use crate::decode::{Event, Medium, Removed, Stored};
 use crate::drops::{DropCounts, DropReason};
-use aliases::Aliases;
 use block::{Block, CHANGED, FREE, INFERRED, LOST, NO_SLOT, NO_TIER, SYNTHETIC, Slot, UNHELD};
 use guesses::Guesses;
 use hashbrown::{DefaultHashBuilder, HashSet, HashTable};
@@ -82,7 +80,6 @@ pub struct BlockMap {
     /// Greatest common divisor of the depths of the blocks that other storage has announced by name alone.
     chunk_blocks: u32,
     hybrid: Hybrid,
-    aliases: Aliases,
     #[serde(skip)]
     orphans: Orphans,
     #[serde(skip)]
@@ -100,6 +97,7 @@ pub struct BlockMap {
     #[serde(skip)]
     twins: Twins,
     /// Number of prefixes that the engine holds.
+    #[serde(skip)]
     held: usize,
     /// Blocks whose storage differs from the last report, or did for a while.
     changed: VecDeque<Slot>,
@@ -150,7 +148,6 @@ impl BlockMap {
         self.held = self.twins.count_held(blocks);
         self.synthetic = blocks.iter().filter(|block| block.has(SYNTHETIC) && block.is_held()).count();
         self.guesses = Guesses::restore(blocks);
-        self.recount_resume_points();
         self
     }
 
@@ -283,7 +280,6 @@ impl BlockMap {
         self.pages = Pages::default();
         self.twins = Twins::default();
         self.hybrid.clear();
-        self.aliases = Aliases::default();
         self.orphans = Orphans::default();
         self.guesses = Guesses::default();
         self.recent_ends.clear();
@@ -445,8 +441,7 @@ impl BlockMap {
 
     /// Slot of the block with this name.
     fn find(&self, name: u64) -> Option<Slot> {
-        let own = self.by_name.find(self.hasher.hash_one(name), |slot| self.blocks[*slot as usize].name == name);
-        own.copied().or_else(|| self.aliases.find(name))
+        self.by_name.find(self.hasher.hash_one(name), |slot| self.blocks[*slot as usize].name == name).copied()
     }
 
     fn insert(&mut self, mut block: Block) -> Slot {
@@ -521,7 +516,6 @@ impl BlockMap {
             block.set(FREE);
             let parent = block.parent;
             self.guesses.remove(block, slot);
-            self.aliases.remove(block, slot);
             self.twins.remove(block, slot);
             self.hybrid.unlink(parent, slot);
             self.remove_name(slot);

@@ -1,5 +1,5 @@
-//! Tests with three nodes, one of which acts as an older release: the feature level waits for its upgrade, rises by
-//! itself, and keeps older releases out afterwards.
+//! Tests with three nodes, two of which act as a future release: the feature level waits for the upgrade of the third,
+//! rises by itself, and keeps older releases out afterwards.
 
 use crate::membership::admin_forwarding::Origin;
 use prefixd_test_support::ports;

@@ -13,7 +13,7 @@ use futures::stream::{BoxStream, StreamExt};
 use prefixd_index::command::Command;
 use prefixd_index::overrides::EngineOverrides;
 use prefixd_index::policy::PolicySet;
-use prefixd_index::restore::{FEATURE_LEVEL, RestoreAction, RestoreStep};
+use prefixd_index::restore::{RestoreAction, RestoreStep};
 use prefixd_index::template::{TemplateChange, TemplateId};
 use prefixd_index::{SnapshotRecord, View};
 use prefixd_net::audit::AuditLine;
@@ -136,8 +136,6 @@ struct Restore {
 /// The reason why this cluster can't restore a valid backup.
 #[derive(Debug, thiserror::Error)]
 enum PreconditionError {
-    #[error("a restore needs feature level {FEATURE_LEVEL}: upgrade and start all members")]
-    FeatureLevel,
     #[error("the backup is too large: it has {entries} entries, and --max-index-entries is {max_entries}")]
     TooManyEntries { entries: u64, max_entries: NonZeroU64 },
     #[error(
@@ -275,12 +273,11 @@ impl Restore {
         Ok((contents.header, backup))
     }
 
-    /// Checks that all nodes can apply a restore, and have room for the entries.
+    /// Checks that all nodes have room for the entries.
     fn check_cluster(&self, header: &BackupHeader, backup: &BackupSummary) -> Result<(), PreconditionError> {
-        let meta = self.context.state.published.summary().meta;
-        if meta.feature_level < FEATURE_LEVEL {
-            return Err(PreconditionError::FeatureLevel);
-        }
+        let summary = self.context.state.published.summary();
+        // The leader of a new cluster may not have proposed its limits yet.
+        let meta = if summary.meta_was_set { &summary.meta } else { &self.context.config.meta };
         let entries = header.entries.saturating_sub(backup.expiry.age().expired_entries);
         // In the flags and the log, a limit of 0 means no limit.
         if let Some(max_entries) = NonZeroU64::new(self.context.config.meta.max_entries)

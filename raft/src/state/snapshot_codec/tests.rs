@@ -91,7 +91,7 @@ async fn rejects_truncated_foreign_and_altered_snapshots() {
     assert!(refused(CLUSTER, &manifest, truncated).await.contains("ended after"));
     let mut other = sent.0.manifest().clone();
     other.digest ^= 1;
-    let other = codec::encode(MANIFEST_MAGIC, VERSION, &other).unwrap();
+    let other = codec::encode(MANIFEST_MAGIC, MANIFEST_VERSION, &other).unwrap();
     assert!(refused(CLUSTER, &other, whole.clone()).await.contains("digest"));
     let mut doubled = whole.clone();
     let records = &mut doubled[0].as_mut().unwrap().records;

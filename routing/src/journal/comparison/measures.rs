@@ -88,13 +88,12 @@ impl Sum {
 /// The measures of some requests.
 #[derive(Copy, Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Sums {
-    /// First token, time between tokens, end-to-end time, errors and computed tokens. Other nodes expect five sums.
+    /// First token, time between tokens, end-to-end time, errors and computed tokens.
     measures: [Sum; 5],
     /// Requests whose cached tokens neither the response nor KV events confirm.
     pub(super) unconfirmed: u64,
     pub(super) output_tokens: Sum,
     /// One value for each prompt token: 100 if it was cached, and otherwise 0.
-    #[serde(default)]
     cached: Sum,
 }
 
@@ -158,14 +157,11 @@ impl Sums {
     }
 }
 
-/// The measured requests of a period. Nodes of earlier releases send no histograms and no cached share.
+/// The measured requests of a period.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Sample {
-    #[serde(flatten)]
     pub(super) sums: Sums,
-    #[serde(default)]
     first_token: Histogram,
-    #[serde(default)]
     end_to_end: Histogram,
 }
 
@@ -189,40 +185,10 @@ impl Sample {
         }
     }
 
-    /// Takes over each part of which another node has seen more.
+    /// Takes over the sample of another node, if that node has seen more requests.
     pub(super) fn merge(&mut self, other: Self) {
-        let cached =
-            if other.sums.cached.count > self.sums.cached.count { other.sums.cached } else { self.sums.cached };
         if other.sums.requests() > self.sums.requests() {
-            self.sums = other.sums;
+            *self = other;
         }
-        self.sums.cached = cached;
-        if other.first_token.count() > self.first_token.count() {
-            self.first_token = other.first_token;
-        }
-        if other.end_to_end.count() > self.end_to_end.count() {
-            self.end_to_end = other.end_to_end;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::json;
-
-    #[test]
-    fn samples_are_exchanged_with_nodes_that_know_no_histograms() {
-        let mut own = Sample::default();
-        own.add(&RequestRecord { first_token_us: Some(1_000), ..RequestRecord::default() });
-        let sent = serde_json::to_string(&own).unwrap();
-        assert_eq!(serde_json::from_str::<Sample>(&sent).unwrap().first_token.count(), 1);
-        assert_eq!(json!(own)["measures"].as_array().unwrap().len(), 5);
-
-        let sum = json!({"total": 4.0, "count": 2});
-        let earlier = json!({"measures": vec![&sum; 5], "unconfirmed": 0, "output_tokens": sum});
-        own.merge(serde_json::from_str(&earlier.to_string()).unwrap());
-        assert_eq!(own.sums.requests(), 2);
-        assert_eq!(own.first_token.count(), 1);
     }
 }

@@ -45,8 +45,7 @@ struct Comparison {
     before: Sums,
     /// The measured requests of each period.
     periods: Vec<Sample>,
-    /// The same for the busiest keys. Nodes of earlier releases send none.
-    #[serde(default)]
+    /// The same for the busiest keys.
     keys: KeySamples,
     /// The longest wait of an answered request, before or since the start.
     longest_wait_us: u64,

@@ -34,7 +34,6 @@ pub struct Report {
     /// One row for each measure that the traffic has, over all requests.
     pub rows: Vec<Row>,
     /// The results of the busiest keys, the busiest first. Empty unless several keys have sent requests.
-    #[serde(default)]
     pub keys: Vec<KeyReport>,
     /// The periods of all complete pairs.
     pub periods: Vec<Period>,

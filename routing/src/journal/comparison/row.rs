@@ -24,7 +24,6 @@ pub struct Row {
     /// The confidence interval of `prefixd` minus `baseline`; `None` if the data don't suffice.
     pub difference: Option<[f64; 2]>,
     /// True if the values are percentages themselves, so that their change is in percentage points.
-    #[serde(default)]
     pub is_share: bool,
     /// `prefixd` minus `baseline`, in percent of `baseline` or in percentage points.
     pub change_percent: Option<f64>,

@@ -44,7 +44,7 @@ impl Site {
         let mut evidence = Evidence {
             outline: Outline::new(&prompt.sequences[0].digests, 0),
             client: 0,
-            session: None,
+            session: Default::default(),
             replica: "a".into(),
             replicas: 2,
             capacity_tokens: 10_000,

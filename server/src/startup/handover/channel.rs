@@ -43,10 +43,8 @@ pub(crate) struct Offer {
     pub(super) ports: Vec<Port>,
     pub(super) is_ready: bool,
     /// True if clients need a token.
-    #[serde(default)]
     pub(super) has_tokens: bool,
     /// Models that the successor must serve before it takes over.
-    #[serde(default)]
     pub(super) models: Vec<String>,
 }
 

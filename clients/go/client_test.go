@@ -256,6 +256,36 @@ func TestTheContextEndsACall(t *testing.T) {
 	}
 }
 
+func TestCallsToAFrozenNodeEndAtTheirDeadline(t *testing.T) {
+	// The kernel accepts connections, but nothing reads them.
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer listener.Close()
+	const timeout = 100 * time.Millisecond
+	config := Config{ReadTimeout: timeout, WriteTimeout: timeout, ConnectTimeout: time.Minute}
+	client := newClient(t, config, &fakeNode{address: listener.Addr().String()})
+	started := time.Now()
+	_, lookupErr := client.LookupRoute(t.Context(), &inferencecache.LookupRouteRequest{})
+	_, reportErr := client.ReportCacheState(t.Context(), nil)
+	_, streamErr := client.StreamCacheEvents(t.Context(), &inferencecache.StreamEventsRequest{})
+	reporter := client.ReportEngine("t", "m", &inferencecache.RegisteredReplica{BlockTokens: 16})
+	reporter.Clear()
+	ctx, cancel := context.WithTimeout(t.Context(), timeout)
+	defer cancel()
+	flushErr := reporter.Flush(ctx)
+	reporter.Close()
+	for i, err := range []error{lookupErr, reportErr, streamErr, flushErr} {
+		if !errors.Is(err, context.DeadlineExceeded) {
+			t.Errorf("call %d: error %v", i, err)
+		}
+	}
+	if elapsed := time.Since(started); elapsed > 5*time.Second {
+		t.Errorf("the calls took %v", elapsed)
+	}
+}
+
 func TestWritesThatAreNotAccepted(t *testing.T) {
 	client := newClient(t, Config{}, startNode(t, nil))
 	_, err := client.PublishEvent(t.Context(), &inferencecache.CacheEvent{})

@@ -30,7 +30,7 @@ SYNC_RULES = (
     (r"\bStopAsyncIteration\b", "StopIteration"),
     (r"\bAsync(?=[A-Z])", ""),
     (r"__a(enter|exit|iter|next)__", r"__\1__"),
-    (r"\b_async_", "_"),
+    (r"\b(_?)async_", r"\1"),
 )
 
 

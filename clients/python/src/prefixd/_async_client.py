@@ -116,8 +116,10 @@ class AsyncClient:
         except (TypeError, ValueError) as error:
             # Prompts come from users, for instance with token ids that are texts, or texts that are no valid Unicode.
             return Route(error=RefusedError(f"the request has invalid values: {error}"))
+        if timeout is None:
+            timeout = self._config.lookup_timeout
         try:
-            response, headers, node = await self._cluster.call(_messages.LOOKUP_ROUTE, request, timeout or self._config.lookup_timeout)
+            response, headers, node = await self._cluster.call(_messages.LOOKUP_ROUTE, request, timeout)
         except PrefixdError as error:
             if time.monotonic() - self._logged >= _REPEAT_LOG_S:
                 self._logged = time.monotonic()

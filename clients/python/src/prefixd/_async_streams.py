@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator
 from types import TracebackType
@@ -103,6 +104,7 @@ class AsyncEventSubscription(AsyncSubscription[CacheEvent]):
         self._after = after
 
     async def _open(self) -> AsyncStream[pb.CacheEvent]:
+        deadline = time.monotonic() + self._cluster.config.timeout
         if self._after is None and not self._request.send_initial_entries:
             # What was applied now is where the stream continues if the connection breaks before the first event.
             lookup = pb.LookupRouteRequest(tenant_id=self._request.tenant_id)
@@ -112,7 +114,7 @@ class AsyncEventSubscription(AsyncSubscription[CacheEvent]):
             self._request.after_log_index = self._after.log_index
             self._request.after_log_position = self._after.log_position
             self._request.after_cluster_id = self._after.cluster_id
-        return await self._cluster.open_stream(_messages.STREAM_CACHE_EVENTS, self._request)
+        return await self._cluster.open_stream(_messages.STREAM_CACHE_EVENTS, self._request, deadline - time.monotonic())
 
     def _convert(self, message: pb.CacheEvent, node: str) -> CacheEvent | None:
         self._after = Position(message.log_index, message.log_position, message.cluster_id)

@@ -187,9 +187,9 @@ class Cluster:
         call, headers, address = self._best_call(method, request, timeout)
         return call.result(), headers, address
 
-    def open_stream(self, method: Method[Response], request: Message) -> "Stream[Response]":
+    def open_stream(self, method: Method[Response], request: Message, timeout: float | None = None) -> "Stream[Response]":
         """Opens a stream on the best node that accepts it."""
-        call, _, address = self._best_call(method, request, None)
+        call, _, address = self._best_call(method, request, timeout)
         return Stream(call, address)
 
     def _best_call(self, method: Method[Response], request: Message, timeout: float | None) -> tuple[Any, dict[str, str], str]:
@@ -197,7 +197,8 @@ class Cluster:
         self._close_unused()
         attempts = self.config.attempts(method.kind, timeout)
         held: dict[Target, Node] = {}
-        outcomes: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        # Before Python 3.13, `SimpleQueue.get` waits for ever if its thread is delayed beyond the timeout.
+        outcomes: queue.Queue[Any] = queue.Queue()
         # The node of each call that wasn't cancelled.
         calls: dict[Any, Target] = {}
         best = None
@@ -258,9 +259,9 @@ class AsyncCluster:
         call, headers, address = await self._best_call(method, request, timeout)
         return await call, headers, address
 
-    async def open_stream(self, method: Method[Response], request: Message) -> "AsyncStream[Response]":
+    async def open_stream(self, method: Method[Response], request: Message, timeout: float | None = None) -> "AsyncStream[Response]":
         """Opens a stream on the best node that accepts it."""
-        call, _, address = await self._best_call(method, request, None)
+        call, _, address = await self._best_call(method, request, timeout)
         return AsyncStream(call, address)
 
     async def _best_call(self, method: Method[Response], request: Message, timeout: float | None) -> tuple[Any, dict[str, str], str]:

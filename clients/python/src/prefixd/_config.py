@@ -12,7 +12,7 @@ from prefixd._retry import Attempts
 from prefixd.errors import RefusedError
 
 Token = str | Callable[[], str]
-"""A token, or a function that returns the current one."""
+"""A token, or a function that returns the current one. Each call runs the function, so it must not block."""
 
 CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     # A machine that vanished closes no connection. Without pings, calls to it would fail one after the other.

@@ -16,6 +16,7 @@ from prefixd._cluster import Cluster
 from prefixd._config import Config
 from prefixd._proto import engine_pb2 as engine_pb
 from prefixd._proto import inferencecache_pb2 as pb
+from prefixd._waits import start_thread
 from prefixd.errors import PrefixdError, RefusedError, ReplacedError, UnavailableError
 from prefixd.fingerprint import block_hashes
 from prefixd.results import CacheTier, ReplicaStats
@@ -226,8 +227,8 @@ class AsyncEngineReporter(_Reporter):
 
     async def flush(self, timeout: float = 15.0) -> None:
         """Waits until the cluster has all changes until now."""
-        await asyncio.to_thread(self._flush, timeout)
+        await asyncio.wrap_future(start_thread(lambda: self._flush(timeout)))
 
     async def close(self) -> None:
         """Says that the engine stops, and ends the thread."""
-        await asyncio.to_thread(self._close)
+        await asyncio.wrap_future(start_thread(self._close))

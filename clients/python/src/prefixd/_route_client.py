@@ -4,11 +4,13 @@ import json
 import ssl
 import time
 from collections.abc import Iterable, Mapping
+from functools import partial
 from types import TracebackType
 from typing import Any
 
 from prefixd._config import Token, bearer
 from prefixd._health import Kind, NodeHealth
+from prefixd._waits import TIMEOUT_ERRORS, run_within
 from prefixd.errors import PrefixdError, RefusedError, UnavailableError
 from prefixd.results import EngineChoice
 
@@ -47,7 +49,7 @@ class RouteClient:
         self._timeout = timeout
         self._health = NodeHealth(Kind.READ, range(len(self._urls)), 0)
         self._http = httpx.Client(verify=tls or True, trust_env=False)
-        self._failures = (httpx.HTTPError, ValueError, LookupError)
+        self._failures = (httpx.HTTPError, ValueError, LookupError, *TIMEOUT_ERRORS)
 
     def __enter__(self) -> "RouteClient":
         return self
@@ -86,7 +88,8 @@ class RouteClient:
         for position, node in enumerate(order):
             url, left = self._urls[node], max(end - time.monotonic(), 0.001) / (len(order) - position)
             try:
-                response = self._http.post(url, content=body, headers=headers, timeout=left)
+                # The timeout of httpx limits each read and write, but neither their sum nor a blocking DNS lookup.
+                response = run_within(left, partial(self._http.post, url, content=body, headers=headers, timeout=left))
                 if response.is_client_error:
                     return EngineChoice(error=RefusedError(f"{url} answered {response.status_code}: {response.text}"))
                 choice = EngineChoice.from_answer(response.raise_for_status().json())

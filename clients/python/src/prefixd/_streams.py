@@ -103,6 +103,7 @@ class EventSubscription(Subscription[CacheEvent]):
         self._after = after
 
     def _open(self) -> Stream[pb.CacheEvent]:
+        deadline = time.monotonic() + self._cluster.config.timeout
         if self._after is None and not self._request.send_initial_entries:
             # What was applied now is where the stream continues if the connection breaks before the first event.
             lookup = pb.LookupRouteRequest(tenant_id=self._request.tenant_id)
@@ -112,7 +113,7 @@ class EventSubscription(Subscription[CacheEvent]):
             self._request.after_log_index = self._after.log_index
             self._request.after_log_position = self._after.log_position
             self._request.after_cluster_id = self._after.cluster_id
-        return self._cluster.open_stream(_messages.STREAM_CACHE_EVENTS, self._request)
+        return self._cluster.open_stream(_messages.STREAM_CACHE_EVENTS, self._request, deadline - time.monotonic())
 
     def _convert(self, message: pb.CacheEvent, node: str) -> CacheEvent | None:
         self._after = Position(message.log_index, message.log_position, message.cluster_id)

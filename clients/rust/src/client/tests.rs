@@ -275,6 +275,27 @@ async fn gives_up_at_the_limit_of_attempts_and_at_the_deadline() {
     assert!(matches!(error, Error::Exhausted { elapsed, .. } if elapsed < Duration::from_secs(2)), "{error}");
 }
 
+#[tokio::test]
+async fn calls_to_a_frozen_node_end_at_their_deadline() {
+    // The kernel accepts connections, but nothing reads them.
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let timeout = Duration::from_millis(100);
+    let mut config = ClientConfig::new([listener.local_addr().unwrap().to_string()]);
+    config.read_deadline = timeout;
+    config.write_deadline = timeout;
+    let client = Client::new(config).unwrap();
+    let calls = async {
+        assert!(look_up(&client).await.is_err());
+        assert!(client.report(Vec::new()).await.is_err());
+        assert!(client.events(pb::StreamEventsRequest::default()).await.is_err());
+        let reporter = client.report_engine("t", "m", pb::RegisteredReplica { block_tokens: 16, ..Default::default() });
+        reporter.clear();
+        assert!(reporter.flush(timeout).await.is_err());
+        reporter.close().await;
+    };
+    tokio::time::timeout(Duration::from_secs(3), calls).await.unwrap();
+}
+
 /// Returns the error message of a write with a deadline of 300 ms.
 async fn write_error(endpoint: &str) -> String {
     let mut config = ClientConfig::new([endpoint]);

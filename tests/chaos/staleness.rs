@@ -6,7 +6,7 @@ use prefixd_harness::http::metric;
 use prefixd_harness::in_process::{lookup, update};
 use prefixd_harness::network::Network;
 use prefixd_harness::options::seeded_rng;
-use prefixd_proto::inferencecache::StreamEventsRequest;
+use prefixd_proto::inferencecache::StreamMetricsRequest;
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
 use std::time::Instant;
 use tonic::Code;
@@ -65,9 +65,8 @@ async fn a_node_without_a_quorum_stays_ready_and_asks_stubs_to_reconnect() {
     let node = &cluster.nodes[0];
     let endpoint = Endpoint::from_shared(format!("http://{}:9090", node.host)).unwrap();
     let mut stub = InferenceCacheClient::new(endpoint.user_agent("grpc-test").unwrap().connect_lazy());
-    let request = StreamEventsRequest { tenant_id: lookup("a").tenant_id, ..Default::default() };
     // The stream keeps the first connection open.
-    let _events = stub.stream_cache_events(request).await.unwrap();
+    let _metrics = stub.stream_metrics(StreamMetricsRequest::default()).await.unwrap();
     cluster.nodes[1..].iter().for_each(|peer| peer.kill());
 
     let has_reconnected = async || {

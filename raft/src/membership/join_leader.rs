@@ -56,7 +56,7 @@ impl MembershipState {
     async fn advance_join(&self, request: JoinRequest) -> JoinAnswer {
         let busy = |reason: &str| JoinAnswer::Busy { reason: reason.into() };
         let Some(RunningRaft { me, raft }) = self.context.running_raft() else {
-            return busy("this node belongs to no cluster yet");
+            return JoinAnswer::NotLeader { leader: None };
         };
         let metrics = raft.metrics().borrow_watched().clone();
         let members = current_members(&metrics);
@@ -83,6 +83,7 @@ impl MembershipState {
             max_lag: MAX_MEMBER_LAG,
         };
         match next_join_step(&view, &request) {
+            JoinStep::OtherCluster => JoinAnswer::NotLeader { leader: None },
             JoinStep::AlreadyVoter => JoinAnswer::Voter,
             JoinStep::WaitCatchUp => JoinAnswer::Learner,
             JoinStep::Refuse(reason) => JoinAnswer::Refused { reason: reason.to_string() },

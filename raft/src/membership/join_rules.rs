@@ -33,6 +33,8 @@ pub struct JoinView<'a> {
 /// The leader's response to one join request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JoinStep {
+    /// The node must ask the leader of another cluster, which may have replaced this one.
+    OtherCluster,
     /// The node is a voter.
     AlreadyVoter,
     /// The node is a learner that is still catching up.
@@ -57,8 +59,6 @@ pub enum JoinChange {
 /// Why a node can't join with its current name and disk.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JoinRefusal {
-    #[error("this is cluster {own:032x}, not {requested:032x}")]
-    OtherCluster { own: u128, requested: u128 },
     #[error("a member needs an id and a name of 1 to {MAX_NAME_BYTES} bytes")]
     Malformed,
     #[error("the disk {node_id:016x} is the member {owner}, not {name}")]
@@ -93,6 +93,9 @@ pub enum JoinDelay {
 
 /// Decides on the next step for `joiner`.
 pub fn next_join_step(view: &JoinView<'_>, joiner: &JoinRequest) -> JoinStep {
+    if joiner.cluster_id != view.cluster_id {
+        return JoinStep::OtherCluster;
+    }
     if let Err(refusal) = check_joiner(view, joiner) {
         return JoinStep::Refuse(refusal);
     }
@@ -134,10 +137,7 @@ pub fn stale_learners(members: &[Member], reachable: &[u64]) -> Vec<u64> {
 }
 
 fn check_joiner(view: &JoinView<'_>, joiner: &JoinRequest) -> Result<(), JoinRefusal> {
-    let JoinRequest { node_id, name, cluster_id, .. } = joiner;
-    if *cluster_id != view.cluster_id {
-        return Err(JoinRefusal::OtherCluster { own: view.cluster_id, requested: *cluster_id });
-    }
+    let JoinRequest { node_id, name, .. } = joiner;
     if *node_id == MISSING_NODE_ID || !is_valid_name(name) {
         return Err(JoinRefusal::Malformed);
     }

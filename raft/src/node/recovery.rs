@@ -61,9 +61,8 @@ impl Node {
         if request.confirmed {
             self.inner.recovery_request.send_replace(Some(request.lost));
         }
-        // All nodes that run will join the recovered cluster.
-        let is_running = |state: &&PeerLiveness| matches!(state, PeerLiveness::Alive | PeerLiveness::DiskLost);
-        let waiting_nodes = liveness.values().filter(is_running).count() as u32;
+        // Nodes that run with a new or an untrusted disk are waiting to join the recovered cluster.
+        let waiting_nodes = liveness.values().filter(|state| **state == PeerLiveness::DiskLost).count() as u32;
         Ok(RecoverResponse { assessment, waiting_nodes })
     }
 

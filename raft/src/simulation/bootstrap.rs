@@ -111,7 +111,7 @@ impl Peers for SimPeers {
             Some(async move {
                 match process.node() {
                     Some(node) => node.answer_join(ask).await,
-                    None => JoinAnswer::Busy { reason: "this node belongs to no cluster yet".into() },
+                    None => JoinAnswer::NotLeader { leader: None },
                 }
             })
         })

@@ -134,6 +134,7 @@ impl Node {
             &ask,
         );
         let change = match step {
+            JoinStep::OtherCluster => return JoinAnswer::NotLeader { leader: None },
             JoinStep::AlreadyVoter => return JoinAnswer::Voter,
             JoinStep::WaitCatchUp => return JoinAnswer::Learner,
             JoinStep::Refuse(reason) => return JoinAnswer::Refused { reason: reason.to_string() },

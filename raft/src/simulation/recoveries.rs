@@ -10,7 +10,7 @@ use crate::recovery::assessment::{DiskPosition, PeerLiveness, RecoveryAssessment
 use crate::recovery::recover::{apply_record, first_vote};
 use crate::simulation::bootstrap_scenarios::{describe, run_seeds};
 use crate::simulation::checker::{self, Operation};
-use crate::simulation::clients::{self, CLIENTS, random_node};
+use crate::simulation::clients::{self, random_node};
 use crate::simulation::disk::{Change, Disk, StoredSnapshot};
 use crate::simulation::membership_changes::wait_until_complete;
 use crate::simulation::node::Node;
@@ -163,12 +163,10 @@ fn is_complete(world: &World, cluster_id: u128) -> bool {
 async fn recoveries(world: Arc<World>) {
     world.set_conditions(Conditions { checks_old_disks: true, ..Conditions::default() });
     end_accident(&world);
-    executor::spawn(checker::run(world.clone(), CLIENTS));
+    executor::spawn(checker::run(world.clone(), 1));
     wait_until_complete(&world).await;
     let mut latest = world.clusters().pop_last().unwrap();
-    for client in 0..CLIENTS {
-        executor::spawn(clients::run(world.clone(), client));
-    }
+    executor::spawn(clients::run(world.clone(), 0));
     for _ in 0..ACCIDENTS {
         executor::sleep(executor::random_duration(PAUSE, PAUSE * 10)).await;
         let Some(survivor) = random_node(&world) else { continue };

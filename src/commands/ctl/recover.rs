@@ -1,5 +1,5 @@
 //! `prefixd ctl recover`: makes a running node a new cluster after its cluster has lost its quorum, and waits for the
-//! other running nodes to join.
+//! nodes with empty disks to join.
 
 use crate::commands::ctl::Args;
 use crate::print;
@@ -67,7 +67,7 @@ impl Recover {
             new.entries
         ));
         if !missing.is_empty() {
-            print::line(&format!("not joined yet: {}; they join when they run", missing.join(", ")));
+            print::line(&format!("not joined yet: {}; they join by themselves if they run", missing.join(", ")));
         }
         Ok(ExitCode::SUCCESS)
     }

@@ -127,8 +127,7 @@ fn allows_one_change_and_one_cluster() {
     assert!(matches!(next_join_step(&view, &joiner("c9")), Busy(_)));
     assert!(matches!(next_join_step(&view, &joiner("a9")), Refuse(_)));
     let stranger = JoinRequest { cluster_id: 8, ..joiner("c9") };
-    let step = next_join_step(&view, &stranger);
-    assert!(matches!(step, Refuse(_)) && describe(&step).contains("not 00000000000000000000000000000008"));
+    assert_eq!(next_join_step(&view, &stranger), JoinStep::OtherCluster);
 }
 
 #[test]

@@ -94,7 +94,7 @@ async fn a_backup_of_a_stale_node_warns_of_its_age() {
     assert_eq!(warning(&cluster).await, "");
 
     cluster.nodes[1..].iter().for_each(|peer| peer.kill());
-    cluster.wait_status(0, "being stale", |status| status.stale_ms() >= 5_000).await;
+    cluster.wait_status(0, "being stale", |status| status.stale_ms >= 5_000).await;
     assert!(warning(&cluster).await.contains("n0 is stale, so this backup is up to"));
 
     cluster.nodes[0].stop_cleanly().await;

@@ -30,7 +30,7 @@ mod restoring;
 mod space;
 mod watch;
 
-pub use damaged::{count_damaged_dirs, move_damaged_files, next_damaged_dir};
+pub use damaged::{damaged_dirs_need_attention, move_damaged_files, next_damaged_dir};
 pub use space::{disk_free_bytes, stored_bytes};
 pub use watch::DataDirWatch;
 
@@ -54,6 +54,11 @@ const NODE_FILE_NAMES: [&str; 6] = [
 /// Path of the file with the identity of a node.
 pub fn identity_path(data_dir: &Path) -> PathBuf {
     data_dir.join(IDENTITY_FILE_NAME)
+}
+
+/// Path of the directory with the snapshots of a node.
+pub fn snapshots_path(data_dir: &Path) -> PathBuf {
+    data_dir.join(SNAPSHOTS_DIR_NAME)
 }
 
 /// Path of the file with what a node knows of its peers' disks.
@@ -272,7 +277,7 @@ impl DataDir {
 
     /// Returns the path of the snapshots.
     pub fn snapshots_path(&self) -> PathBuf {
-        self.path.join(SNAPSHOTS_DIR_NAME)
+        snapshots_path(&self.path)
     }
 
     /// Returns the path of the identity.

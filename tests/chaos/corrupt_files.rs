@@ -7,7 +7,6 @@ use prefixd_harness::durations::Durations;
 use prefixd_harness::options::{rounds, seeded_rng, sized};
 use prefixd_harness::producer::{Producer, block_hash};
 use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
-use prefixd_storage::count_damaged_dirs;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use std::collections::BTreeMap;
@@ -220,7 +219,6 @@ async fn damaged_nodes_without_a_quorum_keep_their_files_until_a_recovery() {
     };
     cluster.wait("the advice of the intact node", names_recovery).await;
     ctl(&cluster, 1, &["recover", "--yes"]).await.assert_refused(&["a node whose disk has survived"]);
-    assert_eq!(count_damaged_dirs(&cluster.nodes[1].data_dir), 0);
     assert!(contents(&cluster.nodes[1]) == damaged);
 
     ctl_ok(&cluster, 0, &["recover", "--yes"]).await;

@@ -12,7 +12,7 @@ use prefixd_harness::shim::{FsyncError, FsyncStall, library};
 use prefixd_harness::small_disks::SmallDisks;
 use prefixd_simulator::engine::{self, Config};
 use prefixd_simulator::model::Profile;
-use prefixd_storage::{DataDir, PeerDisk, PeerDisks, codec, count_damaged_dirs, peer_disks_path};
+use prefixd_storage::{DataDir, PeerDisk, PeerDisks, codec, peer_disks_path};
 use prefixd_test_support::ports::reserve_addr;
 use std::convert::Infallible;
 use std::fs::{self, File};
@@ -119,7 +119,7 @@ async fn directories_of_others_are_left_alone() {
         node.start();
         node.wait_failure().await;
         assert!(node.log().contains(words), "{}", node.log());
-        assert_eq!(count_damaged_dirs(&dir), 0);
+        assert!(!dir.join("damaged-1").exists());
     };
     let locked = DataDir::open(&dir).unwrap();
     assert_refused("in use by another process").await;
@@ -158,7 +158,7 @@ async fn failed_syncs_while_running_and_at_start() {
     error.arm();
     cluster.start_all();
     assert_has_given_up_disk(&cluster, "log.redb").await;
-    assert_eq!(count_damaged_dirs(&cluster.nodes[0].data_dir), 0);
+    assert!(!cluster.nodes[0].data_dir.join("damaged-1").exists());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -181,3 +181,18 @@ async fn nodes_stop_when_their_data_directories_are_deleted() {
     }
     cluster.assert_no_panic();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn incomplete_files_of_an_earlier_build_are_not_moved() {
+    let mut cluster = Cluster::new(3, &[]);
+    cluster.start().await;
+    let node = &mut cluster.nodes[2];
+    node.kill();
+    std::fs::remove_file(node.data_dir.join("identity")).unwrap();
+    let earlier = prefixd_storage::codec::encode(*b"PFPD", 1, &0_u8).unwrap();
+    std::fs::write(peer_disks_path(&node.data_dir), earlier).unwrap();
+    node.start();
+    node.wait_failure().await;
+    assert!(node.log().contains("format version 1 is not readable"), "{}", node.log());
+    assert!(!node.data_dir.join("damaged-1").exists());
+}

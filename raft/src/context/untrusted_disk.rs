@@ -9,9 +9,9 @@ pub(crate) const ADVICE_WITHOUT_PEERS: &str = "This node has no --peers through 
     as before, and run `prefixd ctl restore` if you have a backup";
 
 /// Advice for a node that waits to rejoin.
-const ADVICE_WITH_PEERS: &str = "This node keeps its files, and rejoins empty once the nodes in --peers form a quorum \
-    of its cluster. Start them, or run `prefixd ctl recover --yes` on a node with an intact disk. If no such node is \
-    left, start with empty data directories, and run `prefixd ctl restore`";
+const ADVICE_WITH_PEERS: &str = "This node keeps its files, and rejoins empty once it finds a quorum of its cluster \
+    through --peers or --members. Start these nodes, or run `prefixd ctl recover --yes` on a node with an intact disk. \
+    To join another cluster, or to create one for `prefixd ctl restore`, move this data directory away";
 
 /// A disk that is damaged, outdated or of a replaced cluster.
 #[derive(Clone, Debug)]

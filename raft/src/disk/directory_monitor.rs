@@ -5,7 +5,7 @@ use crate::disk::storage::Storage;
 use crate::finding_codes as codes;
 use crate::runtime::Ticker;
 use prefixd_proto::finding::{Finding, Severity};
-use prefixd_storage::{DataDirWatch, count_damaged_dirs};
+use prefixd_storage::{DataDirWatch, damaged_dirs_need_attention};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use std::time::Duration;
 /// Interval of the checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reports files that were moved aside, until the operator removes them.
+/// Reports files that were moved aside.
 pub(crate) fn finding(storage: &Storage) -> Option<Finding> {
-    if storage.damaged_dirs.load(Ordering::Relaxed) == 0 {
+    if !storage.has_moved_files.load(Ordering::Relaxed) {
         return None;
     }
     let config = &storage.context.config;
@@ -44,8 +44,8 @@ pub(crate) async fn run(storage: Arc<Storage>) {
     let mut ticker = Ticker::new(CHECK_INTERVAL, &context.stopping);
     while ticker.tick().await {
         let data_dir = context.config.data_dir.clone();
-        if let Some(count) = run_check(move || count_damaged_dirs(&data_dir)).await {
-            storage.damaged_dirs.store(count, Ordering::Relaxed);
+        if let Some(need_attention) = run_check(move || damaged_dirs_need_attention(&data_dir)).await {
+            storage.has_moved_files.store(need_attention, Ordering::Relaxed);
         }
         let watch = watch.clone();
         let missing = run_check(move || watch.find_missing_or_replaced().map(ToOwned::to_owned)).await.flatten();

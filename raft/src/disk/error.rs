@@ -28,7 +28,7 @@ pub enum OpenDiskError {
         data_dir.display()
     )]
     OtherNode { data_dir: PathBuf, owner: String, node_name: String },
-    #[error("{0}: start the release that wrote it, or a later one")]
+    #[error("{0}: start the release that wrote it, or use another --data-dir")]
     LaterSnapshotFormat(#[source] SnapshotError),
     #[error(transparent)]
     Snapshots(#[from] SnapshotError),

@@ -9,7 +9,10 @@ use crate::membership::files::IdentityFiles;
 use crate::state::apply_thread::AppliedState;
 use crate::state::snapshot_codec::log_set_aside;
 use crate::state::snapshot_load::{LoadedSnapshot, load_snapshot};
-use prefixd_storage::{DataDir, Identity, PeerDisks, RedbLog, SnapshotStore, identity_path, peer_disks_path};
+use prefixd_storage::{
+    CodecError, DataDir, Identity, IdentityError, PeerDisks, RedbLog, SnapshotStore, identity_path, peer_disks_path,
+    snapshots_path,
+};
 use std::path::Path;
 
 /// An opened data directory.
@@ -93,11 +96,7 @@ pub(super) fn open_disk(
 /// Locks the data directory, initialises it if it is empty, and checks that this node can use it.
 fn open_and_check(config: &NodeConfig, callbacks: &LogCallbacks) -> Result<DataDir, OpenDiskError> {
     let unusable = |error| OpenDiskError::from_data_dir(&config.data_dir, error);
-    // The directory of another node or another release must not count as damaged, even if it lacks a file.
-    let identity = Identity::read(&identity_path(&config.data_dir)).map_err(|error| unusable(error.into()))?;
-    if let Some(identity) = identity {
-        check_node_name(config, &identity)?;
-    }
+    check_release_and_owner(config)?;
     let mut data_dir = DataDir::open(&config.data_dir).map_err(unusable)?;
     if data_dir.presence().is_unused() {
         let identity = new_identity(config);
@@ -105,10 +104,6 @@ fn open_and_check(config: &NodeConfig, callbacks: &LogCallbacks) -> Result<DataD
     }
     // `BootstrapState` reads the promise file later. Reading it here classifies its damage like that of other files.
     data_dir.promise().map_err(|error| unusable(error.into()))?;
-    // `SnapshotStore::open` would set a snapshot of a later release aside. The directory would then look damaged.
-    if let Some(error) = SnapshotStore::find_later_format(&data_dir.snapshots_path()) {
-        return Err(OpenDiskError::LaterSnapshotFormat(error));
-    }
     Ok(data_dir)
 }
 
@@ -123,7 +118,19 @@ fn new_identity(config: &NodeConfig) -> Identity {
     }
 }
 
-fn check_node_name(config: &NodeConfig, identity: &Identity) -> Result<(), OpenDiskError> {
+/// Refuses the directory of another release or another node, which must not count as damaged even if it lacks a file.
+fn check_release_and_owner(config: &NodeConfig) -> Result<(), OpenDiskError> {
+    let data_dir = &config.data_dir;
+    let unusable = |error: IdentityError| OpenDiskError::from_data_dir(data_dir, error.into());
+    if let Some(error) = SnapshotStore::find_later_format(&snapshots_path(data_dir)) {
+        return Err(OpenDiskError::LaterSnapshotFormat(error));
+    }
+    if let Err(error @ IdentityError::Unreadable { source: CodecError::UnsupportedVersion { .. }, .. }) =
+        PeerDisks::read(&peer_disks_path(data_dir))
+    {
+        return Err(unusable(error));
+    }
+    let Some(identity) = Identity::read(&identity_path(data_dir)).map_err(unusable)? else { return Ok(()) };
     if identity.node_name == config.node_name {
         return Ok(());
     }

@@ -11,7 +11,7 @@ use crate::transport::limits::call_timeout;
 use crate::transport::peer_identity::PeerIdentity;
 use prefixd_storage::{LogOptions, LogPos, SnapshotStore};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio_util::sync::CancellationToken;
 
 /// The log and the snapshots of a node.
@@ -36,8 +36,8 @@ pub(crate) struct Storage {
     pub(crate) highest_committed: AtomicU64,
     /// Number of stalls of this process (see [`crate::health::stall_detector`]).
     pub(crate) process_stalls: AtomicU64,
-    /// Number of subdirectories of the data directory with damaged files that were moved aside.
-    pub(crate) damaged_dirs: AtomicU64,
+    /// True while files that were moved aside need the attention of an operator.
+    pub(crate) has_moved_files: AtomicBool,
     /// See [`crate::NodeStatus::log_growth`].
     pub(crate) log_growth: Gauge,
 }

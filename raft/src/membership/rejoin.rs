@@ -25,7 +25,9 @@ pub(crate) fn detect_replacement(cluster_id: u128, members: &[Member], views: &[
             && replaces(recovered, cluster_id)
         {
             let reason = format!(
-                "a recovery has replaced cluster {cluster_id:032x} by cluster {recovered:032x}, to which {} belongs",
+                "a recovery has replaced cluster {cluster_id:032x} by cluster {recovered:032x}, to which {0} belongs. \
+                 Make sure that --peers or --members lists {0}. If that cluster is lost too, restart this node and \
+                 recover it",
                 view.name
             );
             return Some(UntrustedDisk { reason, cluster_id: Some(recovered) });

@@ -28,7 +28,7 @@ use socket2::SockRef;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::TcpListener;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -158,7 +158,7 @@ fn assemble(
         hash_seed,
         highest_committed: AtomicU64::default(),
         process_stalls: AtomicU64::default(),
-        damaged_dirs: AtomicU64::default(),
+        has_moved_files: AtomicBool::default(),
         log_growth: Gauge::default(),
     });
     let health = Arc::new(Health::new(membership.clone(), write.clone(), storage.clone()));

@@ -103,7 +103,7 @@ fn outage(status: &StatusResponse, list: &ListMembersResponse, voters: &Voters<'
         return Some(Finding::new(Severity::WritesDown, codes::DISK_FAILED, problem, NO_FIX));
     }
     if voters.total() == 0 {
-        let problem = format!("{} knows no members yet: {}", status.node_name, status.unready_reason);
+        let problem = format!("{} takes part in no cluster: {}", status.node_name, status.unready_reason);
         return Some(Finding::new(Severity::NotReady, codes::NO_CLUSTER, problem, NO_FIX));
     }
     if voters.answering.len() < voters.quorum() {
@@ -188,7 +188,7 @@ fn no_quorum(voters: &Voters<'_>, list: &ListMembersResponse) -> Finding {
     {
         let problem = format!("{}, and {cause}", voters.describe());
         let fix = format!(
-            "start {} with their original data directories; if the directories are lost, run \
+            "start {} with their original data directories; if these are lost or damaged, run \
              `prefixd ctl recover --yes` on a surviving node",
             join_names(&with_wrong_disk)
         );

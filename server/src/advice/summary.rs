@@ -204,12 +204,12 @@ mod tests {
             (None, "n0+ n1!", "WRITES DOWN: 1 of 2 voters answers; start n1"),
             (None, "n0+ n1! n2! n3! n4!", "WRITES DOWN: 1 of 5 voters answers; start 2 of n1, n2, n3, n4"),
             (None, "n0?+ n1! n2!", "WRITES DOWN: 0 of 2 voters answer; start n1 and n2"),
-            (None, "", "NOT READY: n0 knows no members yet: catching up"),
+            (None, "", "NOT READY: n0 takes part in no cluster: catching up"),
             (
                 None,
                 "n0+ n1x! n2x!",
                 "WRITES DOWN: 1 of 3 voters answers, and n1 runs with an empty disk; start n1 and n2 with their \
-                 original data directories; if the directories are lost, run `prefixd ctl recover --yes` on a \
+                 original data directories; if these are lost or damaged, run `prefixd ctl recover --yes` on a \
                  surviving node",
             ),
             (None, "n0+ n1x! n2!", "WRITES DOWN: 1 of 3 voters answers; start n2"),

@@ -2,12 +2,15 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use super::{DataDirError, DirProblem, NODE_FILE_NAMES, disk_free_bytes, stored_bytes, take_lock};
 use crate::atomic_file::sync_dir;
 
 /// Names of the subdirectories. Nothing deletes them, so their number is limited.
 const DAMAGED_DIR_NAMES: [&str; 3] = ["damaged-1", "damaged-2", "damaged-3"];
+/// Time for which a move is reported to the operator.
+const REPORT_TIME: Duration = Duration::from_hours(24);
 
 /// Returns the subdirectory that [`move_damaged_files`] would create. Blocks on the file system.
 ///
@@ -43,7 +46,15 @@ pub fn move_damaged_files(data_dir: &Path) -> Result<PathBuf, DataDirError> {
     Ok(target)
 }
 
-/// Counts the subdirectories that [`move_damaged_files`] has created. Blocks on the file system.
-pub fn count_damaged_dirs(data_dir: &Path) -> u64 {
-    DAMAGED_DIR_NAMES.iter().filter(|name| data_dir.join(name).exists()).count() as u64
+/// True if files were moved aside within the last day, or if no subdirectory is left. Blocks on the file system.
+pub fn damaged_dirs_need_attention(data_dir: &Path) -> bool {
+    let mut count = 0;
+    for name in DAMAGED_DIR_NAMES {
+        let Ok(moved_at) = fs::metadata(data_dir.join(name)).and_then(|metadata| metadata.modified()) else { continue };
+        if moved_at.elapsed().unwrap_or_default() < REPORT_TIME {
+            return true;
+        }
+        count += 1;
+    }
+    count == DAMAGED_DIR_NAMES.len()
 }

@@ -218,7 +218,18 @@ fn moves_no_files_aside_without_space_for_new_ones() {
     sparse_store.set_len(disk_free_bytes(home.path()).unwrap() * 2).unwrap();
     let error = move_damaged_files(home.path()).unwrap_err();
     assert!(matches!(error, DataDirError::WrongState { problem: DirProblem::NoSpaceForNewFiles, .. }), "{error}");
-    assert_eq!(count_damaged_dirs(home.path()), 0);
+    assert!(identity_path(home.path()).exists());
+}
+
+#[test]
+fn old_moves_need_attention_only_if_no_further_move_is_possible() {
+    let home = used_dir();
+    for is_last in [false, false, true] {
+        let moved_to = move_damaged_files(home.path()).unwrap();
+        assert!(damaged_dirs_need_attention(home.path()));
+        File::open(moved_to).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        assert_eq!(damaged_dirs_need_attention(home.path()), is_last);
+    }
 }
 
 #[test]

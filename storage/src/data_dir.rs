@@ -327,6 +327,10 @@ impl DataDir {
     /// # Errors
     /// The identity or the log is missing or damaged, or can't be read or written.
     pub fn load(&self, options_for: impl FnOnce(u128) -> LogOptions) -> Result<(Identity, RedbLog), DataDirError> {
+        // Opening the log writes to it, which is pointless if the start can't be counted.
+        if matches!(disk_free_bytes(&self.path), Ok(0)) {
+            return Err(DataDirError::io(&self.path)(rustix::io::Errno::NOSPC.into()));
+        }
         // The log is opened first, so that a directory with an unusable log keeps its identity file.
         let (mut identity, log) = self.inspect(options_for)?;
         identity.incarnation += 1;

@@ -235,7 +235,7 @@ impl<'a> Process<'a> {
 
     /// Starts the node again after a failed upgrade. If that fails too, the old instance goes on serving from memory.
     async fn take_back(&mut self, stop: &CancellationToken) {
-        match self.start_instance(stop).await {
+        match self.start_ready_instance(stop).await {
             Ok(running) => {
                 self.replace_instance(running, stop);
                 tracing::info!("took the data directory back");
@@ -257,17 +257,19 @@ impl<'a> Process<'a> {
             }
             Err(error) => tracing::error!(%error, "the recovery failed"),
         }
-        let running = self.start_instance(stop).await?;
+        let running = self.start_ready_instance(stop).await?;
         self.replace_instance(running, stop);
         Ok(())
     }
 
-    /// Moves the files aside, and starts the node again with an empty disk. Lookups are answered meanwhile.
+    /// Moves the files aside, and starts the node again with an empty disk. The ports stay open meanwhile.
     async fn rejoin(&mut self, stop: &CancellationToken) -> anyhow::Result<()> {
         self.release_data_dir().await.context("can't release the data directory")?;
         let kept = self.running.node.move_files_aside().await.context("can't move the files aside")?;
         tracing::warn!(kept = %kept.display(), "moved the files aside, and rejoining with an empty disk");
-        let running = self.start_instance(stop).await?;
+        let running = self.start_instance().await?;
+        // The former instance is unready too, and its index is outdated.
+        running.lifecycle.accepting.begin();
         self.replace_instance(running, stop);
         Ok(())
     }
@@ -282,22 +284,20 @@ impl<'a> Process<'a> {
     }
 
     /// Starts a new instance of the node in this process, with the same ports and the current settings.
-    async fn start_instance(&self, stop: &CancellationToken) -> anyhow::Result<RunningNode> {
+    async fn start_instance(&self) -> anyhow::Result<RunningNode> {
         let config = self.running.current_config.load_full();
         let (listeners, _duplicates) = Listeners::inherit(&config, &mut self.sockets.borrow().clone())?;
         let live_state = Some(self.running.updates_for_successor());
-        let running = RunningNode::start_with(
-            &config,
-            listeners,
-            Arc::clone(&self.credentials),
-            self.start_extension,
-            live_state,
-        )
-        .await?;
+        RunningNode::start_with(&config, listeners, Arc::clone(&self.credentials), self.start_extension, live_state)
+            .await
+    }
+
+    /// Starts a new instance, which accepts connections once it is ready, or after [`READY_TIMEOUT`].
+    async fn start_ready_instance(&self, stop: &CancellationToken) -> anyhow::Result<RunningNode> {
+        let running = self.start_instance().await?;
         let mut readiness = running.health.readiness();
         tokio::select! {
             _ = tokio::time::timeout(READY_TIMEOUT, readiness.wait_for(|state| *state == Readiness::Ready)) => {}
-            () = running.node.rejoin_required() => {}
             () = stop.cancelled() => {}
         }
         running.lifecycle.accepting.begin();

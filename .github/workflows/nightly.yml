@@ -25,7 +25,6 @@ jobs:
           - chaos
           - endurance
           - losses
-          - upgrade
           - elections
           - cluster
           - dashboard

@@ -195,7 +195,7 @@ impl MembershipState {
             matched: &matched,
             last_log_index: metrics.last_log_index.unwrap_or(0),
             max_lag: MAX_MEMBER_LAG,
-            feature_level: self.required_level(),
+            feature_level: self.context.state.published.summary().meta.feature_level,
         })
     }
 

@@ -34,7 +34,7 @@ impl MembershipState {
         let (Some(member), Ok(cluster_id)) = (request.member, cluster_id_from_wire(&request.cluster_id)) else {
             return refused("the request names no member or no cluster".into());
         };
-        let required = self.required_level();
+        let required = self.context.state.published.summary().meta.feature_level;
         if request.feature_max < required {
             return refused(format!(
                 "the cluster is at feature level {required}, the joining release reads up to {}",

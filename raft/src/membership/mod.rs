@@ -9,7 +9,6 @@
 //! | changes by operators | `change_rules` | `admin_changes`, `admin_forwarding`, `scaling` |
 //! | untrusted disks | `rejoin` | `removal_watch`, `node::rejoin` |
 //! | removal | `removal`, `other_cluster` | `removal_watch` |
-//! | feature level | `feature_level` | `feature_upgrade` |
 //!
 //! Bootstrap must never create two clusters from one peer list, nor a new one while a member of an older one may be
 //! alive.
@@ -22,8 +21,6 @@ pub(crate) mod bootstrap_state;
 pub(crate) mod change_refusal;
 pub(crate) mod change_rules;
 pub(crate) mod commit;
-pub(crate) mod feature_level;
-pub(crate) mod feature_upgrade;
 pub(crate) mod files;
 pub(crate) mod initial_members;
 pub(crate) mod join_leader;
@@ -43,3 +40,7 @@ pub(crate) mod removal;
 pub(crate) mod removal_watch;
 mod scaling;
 pub(crate) mod state;
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "a test that cannot go on panics")]
+mod feature_level_tests;

@@ -10,7 +10,6 @@ use crate::membership::peers::PromiseAnswer;
 use parking_lot::Mutex;
 use prefixd_proto::node as wire;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -20,8 +19,6 @@ pub(crate) struct MembershipState {
     pub(crate) bootstrap_state: Arc<BootstrapState<IdentityFiles>>,
     /// Held during a membership change: there is one at a time.
     pub(crate) change_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Lower bound for the feature level of joining nodes. It rises to each level that this node proposes.
-    pub(super) min_join_level: AtomicU32,
     /// Set while this disk is known not to be a member.
     pub(super) removal: Mutex<Option<Removal>>,
 }
@@ -39,7 +36,6 @@ impl MembershipState {
             context,
             bootstrap_state: Arc::new(bootstrap_state),
             change_lock: Arc::default(),
-            min_join_level: AtomicU32::default(),
             removal: Mutex::default(),
         }
     }

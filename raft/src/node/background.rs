@@ -9,7 +9,6 @@ use crate::disk::{directory_monitor, leader_handoff, log_recovery, space_monitor
 use crate::election;
 use crate::election::task::Voter as _;
 use crate::health::{audit, stall_detector};
-use crate::membership::feature_level::UnsupportedLevel;
 use crate::node::{Inner, compaction, index_cap, leader_tasks};
 use crate::runtime::{Ticker, blocking, panic_message};
 use crate::transport::peer_identity::PeerIdentity;
@@ -225,7 +224,11 @@ fn update_feature_level(context: &Context, me: &PeerIdentity) {
     me.feature_level.store(level, Ordering::Relaxed);
     let own_max = context.config.feature_max;
     if level > own_max {
-        context.fail(FatalError::Other(UnsupportedLevel { level, own_max }.to_string()));
+        context.fail(FatalError::Other(format!(
+            "the cluster is at feature level {level}, this release ({}) reads up to {own_max}; upgrade this node, \
+             because the feature level can't be lowered",
+            env!("CARGO_PKG_VERSION")
+        )));
     }
 }
 

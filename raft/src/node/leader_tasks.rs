@@ -4,7 +4,6 @@
 //!
 //! A *sweep* removes expired and excess entries. An *audit* makes the nodes compare their states.
 
-use crate::membership::feature_level::UpgradeBlocked;
 use crate::membership::raft_metrics::is_newly_elected;
 use crate::node::silent_engines::SilenceDetector;
 use crate::node::{Inner, index_cap};
@@ -61,8 +60,6 @@ struct LeaderTasks<'a> {
     /// The log id of the membership at the last sweep.
     swept_membership_id: Option<LogId>,
     next_membership_check: Instant,
-    /// The members that last kept the feature level from rising.
-    upgrade_blocker: Option<UpgradeBlocked>,
     next_audit: Instant,
     /// The cluster's parameters at the last warning about this node's flags.
     warned_parameters: Option<ClusterMeta>,
@@ -77,7 +74,6 @@ impl<'a> LeaderTasks<'a> {
             next_sweep: now + timing.sweep_interval,
             swept_membership_id: None,
             next_membership_check: now,
-            upgrade_blocker: None,
             next_audit: now + timing.audit_interval,
             warned_parameters: None,
         }
@@ -100,22 +96,15 @@ impl<'a> LeaderTasks<'a> {
         }
     }
 
-    /// Finishes a pending change, removes stale learners, raises the feature level, and records missing addresses.
+    /// Finishes a pending change, removes stale learners, and records missing addresses.
     async fn maintain_membership_if_due(&mut self, now: Instant) {
         if now < self.next_membership_check {
             return;
         }
-        let Inner { membership, write, .. } = self.node;
+        let membership = &self.node.membership;
         self.next_membership_check = now + MEMBERSHIP_INTERVAL;
         membership.try_finish_joint_change().await;
         membership.try_remove_stale_learners().await;
-        let propose = async |command| write.propose_best_effort(command).await;
-        if let Err(blocked) = membership.raise_feature_level(propose).await
-            && self.upgrade_blocker.as_ref() != Some(&blocked)
-        {
-            tracing::warn!("{blocked}");
-            self.upgrade_blocker = Some(blocked);
-        }
         membership.record_missing_addresses().await;
     }
 

@@ -1,14 +1,11 @@
-//! Tests with three nodes, two of which act as a future release: the feature level waits for the upgrade of the third,
-//! rises by itself, and keeps older releases out afterwards.
+//! Tests with three nodes that act as future releases: this release works beside them until they raise the feature level.
 
-use crate::membership::admin_forwarding::Origin;
-use prefixd_test_support::ports;
-
-use crate::membership::admin_changes::ChangeRequest;
 use crate::suite::config;
 use crate::{BootstrapMode, Node, NodeConfig, Peer};
+use prefixd_index::command::{ClusterMeta, Command};
 use prefixd_index::delta::{Delta, EngineLoad, Stats, Update};
 use prefixd_proto::node as wire;
+use prefixd_test_support::ports;
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
@@ -87,7 +84,7 @@ async fn report_load(nodes: &[Node], running_requests: u32) -> Vec<Option<u32>> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waits_for_the_oldest_member_and_never_lowers_the_level() {
+async fn a_future_feature_level_keeps_this_release_out() {
     let peers: Vec<Peer> =
         (0..3).map(|i| Peer { name: format!("n{i}"), addr: ports::reserve_addr().to_string() }).collect();
     let places: Vec<TestNode> =
@@ -97,31 +94,19 @@ async fn waits_for_the_oldest_member_and_never_lowers_the_level() {
         nodes.push(place.start(max).await);
     }
     eventually("a cluster", || all_ready(&nodes)).await;
-    nodes[1]
-        .inner
-        .membership
-        .change_membership(ChangeRequest::TransferLeader(Some("n0".into())), Origin::Operator, None)
-        .await
-        .unwrap();
-    eventually("n0 leads", || nodes[0].is_leader()).await;
-
-    // n2 supports only level 1.
-    let mut held = None;
-    let began = Instant::now();
-    while held.is_none() {
-        let write = &nodes[0].inner.write;
-        let propose = async |command| write.propose_best_effort(command).await;
-        held = nodes[0].inner.membership.raise_feature_level(propose).await.err();
-        assert!(began.elapsed() < PATIENCE);
-    }
-    assert!(held.unwrap().to_string().ends_with("n2 (reads up to 1)"));
     assert_eq!(nodes.iter().map(level).collect::<Vec<_>>(), [1, 1, 1]);
     assert_eq!(report_load(&nodes, 4).await, [Some(4); 3], "nodes of different releases accept writes");
 
-    // n2 restarts with a release that supports level 2. The level then rises by itself.
+    // n2 restarts with a release that supports level 2. Such a release then raises the level.
     // Dropped at once, because it holds the lock of its disk.
     nodes.remove(2).stop().await;
     nodes.push(places[2].start(2).await);
+    let meta = ClusterMeta { feature_level: 2, ..config(places[0].dir.path()).meta };
+    let began = Instant::now();
+    while nodes.iter().all(|node| level(node) < 2) {
+        let proposed = nodes[0].propose(Command::ClusterMeta(meta.clone())).await;
+        assert!(began.elapsed() < PATIENCE, "{proposed:?}");
+    }
     eventually("the level that all read", || nodes.iter().all(|node| level(node) == 2)).await;
     assert_eq!(report_load(&nodes, 5).await, [Some(5); 3]);
 

@@ -98,6 +98,9 @@ pub(super) const SYNTHETIC: u8 = 32;
 pub(super) const REPEATED: u8 = 64;
 /// The block was in host memory before the latest reset, and may still be.
 pub(super) const MAYBE_IN_HOST: u8 = 128;
+/// Events of a hybrid model about the block may have been missed. No block of such a model is kept after a reset, so
+/// the two flags can share a bit.
+pub(super) const UNOBSERVED: u8 = MAYBE_IN_HOST;
 
 impl Block {
     pub(super) fn new(name: u64, fingerprint: u64, parent: Slot, end_tokens: u32, adapter: u16) -> Self {

@@ -6,7 +6,7 @@
 //! each block that meets this, the map has a synthetic entry with the hash [`resume_point`], and the index ends its
 //! matches there. Twins share that entry, which is held while any of them is a resume point.
 
-use super::block::{Block, CHANGED, FREE, NO_SLOT, NO_TIER, SYNTHETIC, Slot};
+use super::block::{Block, CHANGED, FREE, INFERRED, NO_SLOT, NO_TIER, SYNTHETIC, Slot, UNOBSERVED};
 use super::store::Dropped;
 use super::{BlockMap, slot_of};
 use crate::decode::{Attention, Medium, Removed, Stored};
@@ -150,9 +150,12 @@ impl BlockMap {
             self.hybrid.groups[group_index].block_size = event.block_size;
             self.recount_windows();
         }
-        for (position, name) in event.hashes.iter().enumerate() {
+        let mut names = self.missed_window(event, group_index);
+        names.retain(|name| self.hybrid.copies.get(name).is_none_or(|copies| copies[group_index] == 0));
+        names.extend(&event.hashes);
+        for (position, name) in names.iter().enumerate() {
             if self.is_full() && self.hybrid.grows_by(*name) {
-                return Err(Dropped { reason: DropReason::OverLimit, blocks: event.hashes.len() - position });
+                return Err(Dropped { reason: DropReason::OverLimit, blocks: names.len() - position });
             }
             let copies = &mut self.hybrid.copies.entry(*name).or_insert([0; MAX_GROUPS])[group_index];
             *copies = copies.saturating_add(1);
@@ -162,6 +165,28 @@ impl BlockMap {
             }
         }
         Ok(())
+    }
+
+    /// Names of the blocks that a group has needed to resume before `event`, if their own events were missed.
+    ///
+    /// A running request also extends blocks, without keeping their windows. Its earlier blocks were observed, unless
+    /// it began before the subscription or during a loss of events.
+    fn missed_window(&self, event: &Stored, group_index: usize) -> Vec<u64> {
+        let group = &self.hybrid.groups[group_index];
+        let is_answer = event.hashes.is_empty() && event.tokens.len() <= event.block_size as usize;
+        let may_resume = event.medium == Medium::Gpu && event.block_size == group.block_size && !is_answer;
+        let Some(parent) = event.parent.filter(|_| may_resume) else { return Vec::new() };
+        match self.find(parent).map(|slot| &self.blocks[slot as usize]) {
+            Some(last) if last.has(UNOBSERVED) && last.blocks_to_resume > 0 => {
+                let ancestors = std::iter::successors(Some(last), |block| self.blocks.get(block.parent as usize));
+                let window = ancestors.take(usize::from(self.hybrid.window_blocks(group)));
+                let mut names: Vec<u64> = window.filter(|block| !block.has(INFERRED)).map(|block| block.name).collect();
+                names.reverse();
+                names
+            }
+            None if !self.orphans.contains(parent) => vec![parent],
+            _ => Vec::new(),
+        }
     }
 
     pub(super) fn remove_sparse(&mut self, event: &Removed) {
@@ -232,7 +257,10 @@ impl BlockMap {
             if self.hybrid.steps > MAX_STEPS {
                 return;
             }
-            let parent = self.blocks.get(self.blocks[slot as usize].parent as usize);
+            let block = &self.blocks[slot as usize];
+            let parent = self.blocks.get(block.parent as usize);
+            // The blocks before a guess have no names, so the guess stands for its whole window.
+            let parent = parent.filter(|parent| !(parent.has(INFERRED) && block.has(UNOBSERVED)));
             let blocks = self.hybrid.blocks_to_resume(name, parent.map_or(0, |parent| parent.blocks_to_resume));
             if self.set_blocks_to_resume(slot, blocks) {
                 open.extend(self.hybrid.children(slot).map(|child| (child.slot, child.name)));

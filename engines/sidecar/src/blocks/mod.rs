@@ -35,7 +35,7 @@ pub use orphans::Orphan;
 use crate::completeness::Placement;
 use crate::decode::{Event, Medium, Removed, Stored};
 use crate::drops::{DropCounts, DropReason};
-use block::{Block, CHANGED, FREE, INFERRED, LOST, NO_SLOT, NO_TIER, SYNTHETIC, Slot, UNHELD};
+use block::{Block, CHANGED, FREE, INFERRED, LOST, NO_SLOT, NO_TIER, SYNTHETIC, Slot, UNHELD, UNOBSERVED};
 use guesses::Guesses;
 use hashbrown::{DefaultHashBuilder, HashSet, HashTable};
 use hybrid::Hybrid;
@@ -295,6 +295,9 @@ impl BlockMap {
         self.mark_held_blocks_lost();
         // A lost event may also have stored a block again that was evicted before.
         for block in &mut self.blocks {
+            if self.hybrid.has_groups() {
+                block.set(UNOBSERVED);
+            }
             if !block.has(FREE | INFERRED | SYNTHETIC) && block.set(LOST) {
                 self.lost += 1;
             }

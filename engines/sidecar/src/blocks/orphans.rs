@@ -5,7 +5,7 @@
 //! the engine holds all of that prefix. The answer of the nodes can be wrong, so it remains a [guess](super::guesses).
 
 use super::BlockMap;
-use super::block::{INFERRED, Slot};
+use super::block::{INFERRED, Slot, UNOBSERVED};
 use super::store::{Continuation, content_hash};
 use crate::decode::{Adapter, ExtraKey, Stored};
 use hashbrown::{HashMap, HashSet};
@@ -67,6 +67,10 @@ pub(super) struct Orphans {
 impl Orphans {
     pub(super) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    pub(super) fn contains(&self, name: u64) -> bool {
+        self.by_name.contains_key(&name)
     }
 
     /// Adds an event whose parent is unknown.
@@ -301,6 +305,10 @@ impl BlockMap {
         let block = &self.blocks[slot as usize];
         if block.has(INFERRED) || block.gpu_copies == 0 {
             self.store_in_gpu(slot);
+        }
+        if self.hybrid.has_groups() {
+            self.blocks[slot as usize].set(UNOBSERVED);
+            self.link_hybrid(slot, Some(name));
         }
         Some(slot)
     }

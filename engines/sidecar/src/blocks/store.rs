@@ -1,7 +1,7 @@
 //! Applies the events that store blocks: validates their group and block size, finds their parent, and computes the
 //! prefix hash of each block.
 
-use super::block::{Block, INFERRED, NO_SLOT, Slot};
+use super::block::{Block, INFERRED, NO_SLOT, Slot, UNOBSERVED};
 use super::{BlockMap, reported_block_tokens};
 use crate::decode::{Adapter, Attention, ExtraKey, Medium, Stored};
 use crate::drops::DropReason;
@@ -119,6 +119,9 @@ impl BlockMap {
             let slot = self.append(&mut at, Some(*name), hash).map_err(dropped)?;
             match event.medium {
                 Medium::Gpu => {
+                    if self.hybrid.has_groups() {
+                        self.blocks[slot as usize].unset(UNOBSERVED);
+                    }
                     self.store_in_gpu(slot);
                     self.adopt_early_chunk(*name, slot);
                 }

@@ -217,6 +217,11 @@ impl Run {
     /// Stores a prompt from its block `first` on. The nodes answer with the beginning of `looked_up`.
     fn store_and_ask(&mut self, prompt: &[u32], first: usize, looked_up: &[u32]) {
         self.store(stored(prompt, first..prompt.len() / BLOCK));
+        self.answer(prompt, first, looked_up);
+    }
+
+    /// Answers the question about the event that begins with the block `first` of a prompt.
+    fn answer(&mut self, prompt: &[u32], first: usize, looked_up: &[u32]) {
         let ancestors: Vec<u64> = fingerprint::chain(looked_up, BLOCK).take(first).collect();
         let orphans = self.map.take_orphans();
         let orphan = orphans.iter().find(|orphan| orphan.name == names(prompt)[first]).unwrap();
@@ -536,4 +541,66 @@ fn a_copy_in_host_memory_may_precede_its_tokens() {
     run.store(stored(&PROMPT, 0..6));
     run.remove(&names(&PROMPT), Medium::Gpu, 0);
     assert_eq!(run.tiers(&PROMPT), [2, 2, 2, 2, 0, 0]);
+}
+
+/// A window of two blocks, and a state.
+const SPARSE_KINDS: [Attention; 2] = [Attention::Window(2 * BLOCK as u32), Attention::State];
+
+impl Run {
+    /// Stores blocks of a prompt, of which the sparse group keeps the last `kept`.
+    fn store_hybrid(&mut self, attention: Attention, prompt: &[u32], blocks: Range<usize>, kept: usize) {
+        let hashes = names(prompt)[blocks.end - kept..blocks.end].into();
+        self.store(Stored { group: 1, attention, hashes, ..stored(prompt, blocks.clone()) });
+        self.store(stored(prompt, blocks));
+    }
+
+    /// Lengths in blocks at which the index lets [`PROMPT`] resume.
+    fn resume_points(&self) -> Vec<usize> {
+        let blocks = fingerprint::chain(&PROMPT, BLOCK).zip(1..);
+        blocks.filter(|(hash, _)| self.index.contains_key(&resume_point(*hash))).map(|(_, end)| end).collect()
+    }
+}
+
+#[test]
+fn a_recovered_prefix_is_a_resume_point_until_a_group_removes_it() {
+    for attention in SPARSE_KINDS {
+        let mut run = Run::default();
+        run.store_hybrid(attention, &PROMPT, 3..4, 1);
+        run.answer(&PROMPT, 3, &PROMPT);
+        assert_eq!(run.resume_points(), [3, 4]);
+        run.remove(&names(&PROMPT)[2..3], Medium::Gpu, 1);
+        assert_eq!(run.resume_points(), if attention == Attention::State { vec![4] } else { vec![] });
+    }
+}
+
+#[test]
+fn resume_points_return_after_a_loss_wherever_the_engine_resumes() {
+    for (attention, window) in SPARSE_KINDS.into_iter().zip([2, 1]) {
+        let mut run = Run::default();
+        run.store_hybrid(attention, &PROMPT, 0..6, 6);
+        run.map.lose_track();
+        run.store_hybrid(attention, &[&PROMPT[..], &[20; 4]].concat(), 6..8, 0);
+        assert_eq!(run.resume_points(), [6]);
+        run.store_hybrid(attention, &[&PROMPT[..3 * BLOCK], &[20; 2]].concat(), 3..4, 1);
+        assert_eq!(run.resume_points(), [3, 6]);
+        run.remove(&[names(&PROMPT)[3 - window]], Medium::Gpu, 1);
+        assert_eq!(run.resume_points(), [6]);
+    }
+}
+
+#[test]
+fn a_running_request_proves_no_resume_point() {
+    for attention in SPARSE_KINDS {
+        let mut run = Run::default();
+        run.store_hybrid(attention, &PROMPT, 3..4, 0);
+        run.store_hybrid(attention, &PROMPT, 4..6, 0);
+        run.answer(&PROMPT, 3, &PROMPT);
+        assert_eq!(run.tiers(&PROMPT), [1; 6]);
+        assert!(run.resume_points().is_empty());
+
+        run.map.lose_track();
+        run.store_hybrid(attention, &PROMPT, 0..4, 0);
+        run.store_hybrid(attention, &PROMPT, 4..6, 0);
+        assert!(run.resume_points().is_empty());
+    }
 }

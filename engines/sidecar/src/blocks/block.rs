@@ -205,6 +205,11 @@ impl Block {
     /// Removes all copies.
     pub(super) fn remove_copies(&mut self) {
         self.gpu_copies = 0;
+        self.remove_offloaded_copies();
+    }
+
+    /// Removes the copies outside the GPU.
+    pub(super) fn remove_offloaded_copies(&mut self) {
         self.host_copies = 0;
         self.other_media = 0;
     }

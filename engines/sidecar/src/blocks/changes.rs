@@ -127,7 +127,7 @@ impl BlockMap {
     }
 
     /// True if a block in the queue of changes must be reported.
-    fn needs_report(&self, slot: Slot) -> bool {
+    pub(super) fn needs_report(&self, slot: Slot) -> bool {
         let block = &self.blocks[slot as usize];
         let is_repeated = block.has(REPEATED) && block.is_held();
         // Any twin may have made the latest report of the prefix, so the block doesn't know what the index has.

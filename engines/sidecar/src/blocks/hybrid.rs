@@ -207,6 +207,13 @@ impl BlockMap {
         }
     }
 
+    /// Forgets the copies of blocks that are neither in the map nor orphans.
+    pub(super) fn forget_unknown_sparse_blocks(&mut self) {
+        let mut copies = std::mem::take(&mut self.hybrid.copies);
+        copies.retain(|name, _| self.find(*name).is_some() || self.orphans.contains(*name));
+        self.hybrid.copies = copies;
+    }
+
     /// Adds the group of an event, and returns its index; `None` if there are too many groups.
     fn add_group(&mut self, event: &Stored) -> Option<usize> {
         let group_index = self.hybrid.groups.len();

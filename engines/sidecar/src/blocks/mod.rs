@@ -12,7 +12,7 @@
 //! `store` adds blocks. `chunks` tracks storage that keeps several blocks together, `hybrid` finds where a hybrid model
 //! can resume a prompt, and `orphans` recovers blocks whose parent is unknown, which `guesses` can undo. `pages`
 //! merges pages of one token into blocks. `offload` keeps the copies that survive a reset, and marks what peers can't
-//! pull. `twins` combines blocks that have different names, but the same prefix hash.
+//! pull. `twins` combines blocks that have different names, but the same prefix hash. `memory` forgets cold blocks.
 
 mod block;
 mod changes;
@@ -116,6 +116,12 @@ pub struct BlockMap {
     adapter_bytes: usize,
     #[serde(skip)]
     max_bytes: Option<usize>,
+    /// Blocks that the engine has stored since the last search for cold blocks.
+    #[serde(skip)]
+    stored_since_sweep: usize,
+    /// Where that search has ended.
+    #[serde(skip)]
+    swept_slot: usize,
     #[serde(skip)]
     has_peer_tier: bool,
     /// Set while it is unknown whether the latest reset has emptied the host memory.
@@ -238,13 +244,13 @@ impl BlockMap {
         }
     }
 
-    /// Enforces the limits of work and memory after a change. Data that only serves recovery is discarded first.
+    /// Enforces the limits of work and memory after a change.
     fn enforce_limits(&mut self) {
         if self.hybrid.take_exhausted() {
             self.release();
         }
-        if self.is_full() {
-            self.pages.forget_lost();
+        self.forget_cold_blocks();
+        if self.is_at_limit() {
             self.early_chunks = HashSet::new();
             self.orphans = Orphans::default();
         }
@@ -341,7 +347,7 @@ impl BlockMap {
         let index = known.unwrap_or(self.adapters.len());
         let adapter = u16::try_from(index).map_err(|_| DropReason::UnnamedAdapter)?;
         if known.is_none() {
-            if self.is_full() {
+            if self.is_at_limit() {
                 return Err(DropReason::OverLimit);
             }
             self.adapter_bytes += memory::adapter_bytes(name);

@@ -20,8 +20,6 @@ pub(super) struct Pages {
     by_name: HashMap<u64, Page>,
     /// Peak number of pages that the table has had.
     peak_pages: usize,
-    /// True if the table has pages from before a loss of events.
-    has_lost_pages: bool,
 }
 
 #[derive(Debug, Default)]
@@ -68,20 +66,17 @@ impl Pages {
 
     /// Records that removals may have been lost. The pages stay until their memory is needed.
     pub(super) fn lose_track(&mut self) {
-        self.has_lost_pages = true;
         for page in self.by_name.values_mut() {
             page.gpu_copies = 0;
             page.other_media = 0;
         }
     }
 
-    /// Frees the pages that no event has stored again since [`Pages::lose_track`].
-    pub(super) fn forget_lost(&mut self) {
-        if std::mem::take(&mut self.has_lost_pages) {
-            self.by_name.retain(|_, page| page.is_held());
-            self.by_name.shrink_to_fit();
-            self.peak_pages = self.by_name.len();
-        }
+    /// Frees the pages that aren't known to be in the GPU.
+    pub(super) fn forget_cold(&mut self) {
+        self.by_name.retain(|_, page| page.gpu_copies > 0);
+        self.by_name.shrink_to_fit();
+        self.peak_pages = self.by_name.len();
     }
 
     fn add(&mut self, name: u64, parent: Option<u64>, token: u32, medium: Medium) {

@@ -157,6 +157,7 @@ impl BlockMap {
     /// Finds or inserts the next block of a prompt, and moves `at` past it. Without a name, the hash is its name.
     pub(super) fn append(&mut self, at: &mut Continuation, name: Option<u64>, hash: u64) -> Result<Slot, DropReason> {
         at.advance(hash, self.block_size);
+        self.stored_since_sweep += 1;
         let mut new =
             Block::new(name.unwrap_or(hash ^ u64::from(at.adapter)), hash, at.parent, at.end_tokens, at.adapter);
         if name.is_none() {

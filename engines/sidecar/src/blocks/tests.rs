@@ -390,7 +390,7 @@ fn pages_do_not_grow_a_full_map() {
     for token in 0..1_000 {
         map.apply(&Event::Stored(pages(&[token], 0..1)));
     }
-    assert!((10_000..10_100).contains(&map.bytes()));
+    assert!((9_500..9_600).contains(&map.bytes()));
 }
 
 /// Stores a prompt in the GPU, and announces copies as vLLM does.
@@ -603,4 +603,49 @@ fn a_running_request_proves_no_resume_point() {
         run.store_hybrid(attention, &PROMPT, 4..6, 0);
         assert!(run.resume_points().is_empty());
     }
+}
+
+#[test]
+fn a_full_map_forgets_cold_blocks_and_keeps_the_gpu() {
+    const MAX_BYTES: usize = 64_000;
+    for is_hybrid in [false, true] {
+        let mut run = Run::default();
+        run.map.set_max_bytes(MAX_BYTES);
+        run.store(stored(&PROMPT, 0..6));
+        for token in 100..1_100 {
+            let prompt = [token; 5 * BLOCK];
+            if is_hybrid {
+                run.store(Stored { group: 1, attention: Attention::State, ..stored(&prompt, 0..5) });
+            }
+            store_with_copies(&mut run, &prompt, &[Medium::Disk]);
+            assert_eq!(run.tiers(&prompt), [1; 5]);
+            let last = fingerprint::chain(&prompt, BLOCK).last().unwrap();
+            assert_eq!(run.index.contains_key(&resume_point(last)), is_hybrid);
+            run.remove(&names(&prompt), Medium::Gpu, 0);
+            assert!(run.map.bytes() <= MAX_BYTES);
+        }
+        assert_eq!(run.tiers(&PROMPT), [1; 6]);
+        assert_eq!(run.tiers(&[100; 5 * BLOCK]), [0; 5]);
+        assert_eq!(run.index.len(), run.map.entries());
+        assert_eq!(run.map.held() as u64 + run.map.drops().get(DropReason::OverLimit), 5_006);
+    }
+}
+
+#[test]
+fn a_map_that_is_smaller_than_the_gpu_takes_new_blocks_and_recovers_forgotten_blocks() {
+    let mut run = Run::default();
+    run.map.set_max_bytes(64_000);
+    run.store(stored(&PROMPT, 0..4));
+    run.store(stored(&[99; 2_000 * BLOCK], 0..2_000));
+    assert!(run.map.is_full());
+    // Nothing is reported during a replay.
+    for token in 100..1_100 {
+        run.map.apply(&Event::Stored(stored(&[token; 5 * BLOCK], 0..5)));
+    }
+    run.report();
+    run.store(stored(&B_OTHER, 0..4));
+    assert_eq!(run.tiers(&B_OTHER), [1; 4]);
+    assert_eq!(run.tiers(&PROMPT), [0; 6]);
+    run.store_and_ask(&PROMPT, 4, &PROMPT);
+    assert_eq!(run.tiers(&PROMPT), [1; 6]);
 }

@@ -116,8 +116,8 @@ async fn an_engine_cannot_take_the_memory_of_another() {
         greedy.store(first..first + 200).await;
     }
     greedy.wait_for("oversized_messages_total", 1.0).await;
-    greedy.wait_for("dropped_blocks_total", 1_000.0).await;
-    greedy.wait_for("held_blocks", 1_000.0).await;
+    greedy.wait_for("dropped_blocks_total", 1_200.0).await;
+    greedy.wait_for("held_blocks", 800.0).await;
     let mut modest = Subscribed::start(&budget, false).await;
     modest.store(0..200).await;
     modest.wait_for("held_blocks", 200.0).await;

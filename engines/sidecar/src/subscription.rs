@@ -3,6 +3,9 @@
 //! The engine numbers its messages from 0, and replays recent messages on a second socket. After connecting and after
 //! each gap, the subscription requests a replay that starts at the last message received. If that message differs, the
 //! engine has restarted. New messages stay buffered in the connection during the replay.
+//!
+//! A replay can have gaps too, or lack its end: vLLM drops messages while 1,000 are queued for a subscriber. The
+//! subscription then requests the rest.
 
 use crate::budget::{Budget, Share};
 use crate::counters::Counters;
@@ -21,9 +24,13 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Longest pause between two replayed messages. An engine answers between two steps, which can take seconds.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause after which the rest of a replay that has made progress is requested again.
+const RESUME_AFTER: Duration = Duration::from_secs(2);
+/// Maximum number of requests for one replay.
+const MAX_REPLAY_REQUESTS: usize = 256;
 /// Time after which an engine that can't be reached counts as stopped.
 const DOWN_AFTER: Duration = Duration::from_secs(3);
-/// After this time without events, one replay checks whether a message was missed.
+/// After this time without events, a replay checks whether a message was missed.
 const IDLE_CHECK_DELAY: Duration = Duration::from_secs(2);
 /// Message number that marks the end of a replay.
 const END_OF_REPLAY: u64 = u64::MAX;
@@ -108,6 +115,8 @@ enum Replay {
     Done,
     /// The replayed messages come from a new process of the engine. None was applied.
     EngineRestarted,
+    /// The replay skipped messages. Those before the gap were applied.
+    Gap,
     /// Messages may still be missing.
     Failed(ReplayError),
 }
@@ -124,7 +133,7 @@ enum ReplayError {
     #[error("the replay took too long")]
     Timeout,
     #[error("the replay socket sent an unexpected message")]
-    Unnumbered,
+    Unexpected,
 }
 
 impl Subscription {
@@ -187,9 +196,10 @@ impl Subscription {
                 message = socket.receive() => message,
                 () = self.restarted.notified() => Err(io::Error::other("the engine was restarted")),
                 () = tokio::time::sleep(IDLE_CHECK_DELAY), if !has_checked_idle && self.can_replay => {
-                    has_checked_idle = true;
+                    let before = self.last;
                     // A failure is ignored, since there is no evidence of missing events.
                     self.replay().await?;
+                    has_checked_idle = self.last == before;
                     continue;
                 }
             };
@@ -211,15 +221,25 @@ impl Subscription {
     /// Applies a message of the connection, after those that are missing before it.
     async fn receive(&mut self, message: Message, previous_number: Option<u64>) -> Result<(), Stopped> {
         let has_gone_back = previous_number.is_some_and(|previous| message.number <= previous);
-        let has_skipped = self.last.is_some_and(|last| message.number > last.number.saturating_add(1));
-        if has_gone_back || has_skipped {
+        if has_gone_back || self.is_after_gap(&message) {
             self.counters.gaps.inc();
-            self.catch_up().await?;
+            // A replay that seems complete may lack its last messages.
+            for _ in 0..MAX_REPLAY_REQUESTS {
+                let before = self.last;
+                self.catch_up().await?;
+                if self.last == before || !self.is_after_gap(&message) {
+                    break;
+                }
+            }
         }
-        if self.last.as_ref().is_none_or(|last| message.number > last.number) {
-            self.apply(message).await?;
+        if self.is_after_gap(&message) {
+            self.skip_to(message.number).await?;
         }
-        Ok(())
+        self.apply(message).await
+    }
+
+    fn is_after_gap(&self, message: &Message) -> bool {
+        self.last.is_some_and(|last| message.number > last.number.saturating_add(1))
     }
 
     /// Connects to the events. Sends [`Update::Down`] if that takes longer than [`DOWN_AFTER`].
@@ -258,19 +278,12 @@ impl Subscription {
         tokio::time::sleep_until(self.catch_up_at.into()).await;
         self.catch_up_at = Instant::now() + RETRY_PAUSE;
         if let Replay::Failed(reason) = self.replay().await? {
-            if self.last.take().is_some() {
+            if self.last.take().is_some() || self.sockets.replay.is_some() {
                 tracing::warn!(
                     replica = self.replica_id,
                     %reason,
                     "events may be missing, and the engine can't replay them: its cached prefixes are indexed again \
                      when they are next used. Set a replay_endpoint in the engine's --kv-events-config"
-                );
-            } else if self.sockets.replay.is_some() {
-                tracing::warn!(
-                    replica = self.replica_id,
-                    %reason,
-                    "the engine can't replay its events: previously cached prefixes are unknown until a routed \
-                     request uses them. Set a replay_endpoint in the engine's --kv-events-config"
                 );
             }
             self.lose_track().await?;
@@ -284,7 +297,9 @@ impl Subscription {
             Some(address) if self.can_replay => address.clone(),
             _ => return Ok(Replay::Failed(ReplayError::NoSocket)),
         };
-        loop {
+        let mut follows_gap = false;
+        for _ in 0..MAX_REPLAY_REQUESTS {
+            let before = self.last;
             let first = self.last.map_or(0, |last| last.number);
             let mut socket = match self.request_replay(&address, first).await {
                 Ok(socket) => socket,
@@ -293,16 +308,25 @@ impl Subscription {
                     return Ok(Replay::Failed(ReplayError::Connect { address, source }));
                 }
             };
-            match self.receive_replay(&mut socket).await? {
+            let outcome = self.receive_replay(&mut socket, first, follows_gap).await?;
+            drop(socket);
+            follows_gap = matches!(outcome, Replay::Gap);
+            match outcome {
                 Replay::EngineRestarted => {
                     self.last = None;
                     self.is_same_process = true;
                     tracing::info!(replica = self.replica_id, "the engine was restarted");
                     self.send(Update::Restarted).await?;
                 }
+                Replay::Gap | Replay::Failed(_) if self.last != before => {
+                    self.counters.gaps.inc();
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                Replay::Gap => {}
                 outcome => return Ok(outcome),
             }
         }
+        Ok(Replay::Failed(ReplayError::Timeout))
     }
 
     /// Connects to the replay socket, which an engine that is starting opens just after that of the events.
@@ -315,58 +339,58 @@ impl Subscription {
         connect().await
     }
 
-    /// Applies the messages of one replay.
-    async fn receive_replay(&mut self, socket: &mut Socket) -> Result<Replay, Stopped> {
-        let mut is_first = true;
+    /// Applies the answer to one request for the messages from `first` on, up to its first gap. If the previous answer
+    /// ended at the same gap, the engine doesn't have those messages, and they are skipped.
+    async fn receive_replay(&mut self, socket: &mut Socket, first: u64, follows_gap: bool) -> Result<Replay, Stopped> {
+        let before = self.last;
+        let mut expected = first;
         loop {
-            let message = match receive_replayed(socket).await {
+            let has_progressed = self.last != before;
+            let timeout = if has_progressed { RESUME_AFTER } else { REPLAY_TIMEOUT };
+            let message = match receive_replayed(socket, timeout).await {
                 Ok(message) => message,
                 Err(error) => return Ok(Replay::Failed(error)),
             };
             if message.number == END_OF_REPLAY {
                 // The same process would have replayed at least the last known message.
-                let has_restarted = is_first && self.last.is_some();
+                let has_restarted = expected == first && before.is_some();
                 return Ok(if has_restarted { Replay::EngineRestarted } else { Replay::Done });
             }
-            if is_first {
-                is_first = false;
-                match self.last {
-                    Some(last) if last == message.position() => {
-                        self.is_same_process = true;
-                        continue;
-                    }
-                    Some(last) if last.number == message.number => return Ok(Replay::EngineRestarted),
-                    None if message.number == 0 => {}
-                    _ => {
-                        self.log_incomplete_replay(message.number);
-                        self.lose_track().await?;
-                    }
-                }
+            if message.number < expected {
+                return Ok(Replay::Failed(ReplayError::Unexpected));
             }
+            if message.number > expected {
+                if has_progressed || !follows_gap {
+                    return Ok(Replay::Gap);
+                }
+                self.skip_to(message.number).await?;
+            } else if let Some(last) = before.filter(|last| last.number == message.number) {
+                if last != message.position() {
+                    return Ok(Replay::EngineRestarted);
+                }
+                self.is_same_process = true;
+            }
+            expected = message.number + 1;
             self.apply(message).await?;
         }
     }
 
-    /// Warns that a replay begins at message `available`, which is later than requested.
-    fn log_incomplete_replay(&self, available: u64) {
-        match self.last {
-            Some(last) => tracing::warn!(
-                replica = self.replica_id,
-                first = last.number,
-                available,
-                "the engine no longer has all missed events: its cached prefixes are indexed again when they are next \
-                 used"
-            ),
-            None => tracing::warn!(
-                replica = self.replica_id,
-                available,
-                "the engine no longer has its first events: previously cached prefixes are unknown until a routed \
-                 request uses them"
-            ),
-        }
+    /// Gives up the missing messages before the number `available`.
+    async fn skip_to(&mut self, available: u64) -> Result<(), Stopped> {
+        tracing::warn!(
+            replica = self.replica_id,
+            last = self.last.map(|last| last.number),
+            available,
+            "the engine no longer has all missed events: its cached prefixes are indexed again when they are next used"
+        );
+        self.lose_track().await
     }
 
+    /// Applies a message, unless it was applied before.
     async fn apply(&mut self, message: Message) -> Result<(), Stopped> {
+        if self.last.is_some_and(|last| message.number <= last.number) {
+            return Ok(());
+        }
         let position = message.position();
         if let Some(payload) = message.payload {
             self.updates.send(Received::Message(payload, position)).await.map_err(|_| Stopped)?;
@@ -392,10 +416,10 @@ impl Subscription {
     }
 }
 
-async fn receive_replayed(socket: &mut Socket) -> Result<Message, ReplayError> {
-    let received = tokio::time::timeout(REPLAY_TIMEOUT, socket.receive()).await.map_err(|_| ReplayError::Timeout)?;
+async fn receive_replayed(socket: &mut Socket, timeout: Duration) -> Result<Message, ReplayError> {
+    let received = tokio::time::timeout(timeout, socket.receive()).await.map_err(|_| ReplayError::Timeout)?;
     let message = received.map_err(ReplayError::Receive)?;
-    numbered(message).ok_or(ReplayError::Unnumbered)
+    numbered(message).ok_or(ReplayError::Unexpected)
 }
 
 /// Returns `None` for a message without a number.
@@ -439,3 +463,6 @@ async fn connect_once(address: &str, request: Request) -> io::Result<Socket> {
     let share = Arc::new(Budget::default()).share();
     Socket::connect(address, request, share).await
 }
+
+#[cfg(test)]
+mod tests;

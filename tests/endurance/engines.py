@@ -55,7 +55,9 @@ class Engine:
         self.segments = collections.OrderedDict()
         self.used_blocks = 0
         self.is_running = False
-        self.loses_stored_blocks = False
+        self.loses_events = False
+        # The segments whose latest event was a lost eviction. Empty with a sidecar, which must notice the loss.
+        self.lost_evictions = set()
 
     def cached_blocks(self, prompt):
         return sum(segment.blocks for segment in prompt if segment in self.segments)
@@ -77,9 +79,9 @@ class Engine:
 
     def compute_unnoticed(self, prompt):
         """Caches a prompt whose announcement no producer will ever see."""
-        self.loses_stored_blocks = True
+        self.loses_events = True
         self.compute(prompt)
-        self.loses_stored_blocks = False
+        self.loses_events = False
 
     async def start(self):
         self.is_running = True
@@ -140,6 +142,9 @@ class SidecarEngine(Engine):
     def publish(self, event):
         sequence = self.next_sequence.to_bytes(8, "big")
         self.next_sequence += 1
+        if self.loses_events:
+            self.replayable.clear()
+            return
         payload = msgpack.packb([time.time(), [event], 0])
         self.replayable.append((sequence, payload))
         self.events.send_multipart([b"", sequence, payload])
@@ -148,10 +153,6 @@ class SidecarEngine(Engine):
         self.publish({"type": "BlockRemoved", "block_hashes": segment.names()[::-1]})
 
     def announce_stored(self, segment):
-        if self.loses_stored_blocks:
-            self.next_sequence += 1
-            self.replayable.clear()
-            return
         event = {
             "type": "BlockStored",
             "block_hashes": segment.names(),
@@ -183,11 +184,15 @@ class ContractEngine(Engine):
         self.calls.put_nowait((self.publish, [pb.CacheEvent(type="ALL_CLEARED", **self.ids)]))
 
     def announce_evicted(self, segment):
+        if self.loses_events:
+            self.lost_evictions.add(segment)
+            return
         events = [pb.CacheEvent(type="PREFIX_EVICTED", prefix_hash=block, **self.ids) for block in segment.hashes()]
         self.calls.put_nowait((self.publish, events))
 
     def announce_stored(self, segment):
-        if self.loses_stored_blocks:
+        self.lost_evictions.discard(segment)
+        if self.loses_events:
             return
         update = pb.CacheStateUpdate(hash_scheme="vllm", **self.ids)
         for blocks, block in enumerate(segment.hashes(), start=segment.first_block + 1):

@@ -162,7 +162,7 @@ class Faults:
     async def lose_events(self):
         engines = self.choose_engines()
         for engine in engines:
-            engine.loses_stored_blocks = True
+            engine.loses_events = True
         await self.outage()
         for engine in engines:
-            engine.loses_stored_blocks = False
+            engine.loses_events = False

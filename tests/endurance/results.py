@@ -104,7 +104,9 @@ class Results:
             self.log(f"recall of {producer}: {recall(healed):.3%}, or {recall(group):.3%} including the faults")
             self.log(f"  {sum(lookup.has_failed for lookup in healed)} of {len(healed)} lookups failed outside the faults")
         for producer, group in by_producer(self.outside_faults(late_lookups)):
-            self.log(f"excess of {producer}: {excess(group):.3%}", excess(group) <= MAX_EXCESS)
+            avoidable = excess([lookup for lookup in group if not lookup.ends_at_lost_eviction])
+            self.log(f"excess of {producer}: {excess(group):.3%}")
+            self.log(f"  {avoidable:.3%} without the lost evictions that they can't notice", avoidable <= MAX_EXCESS)
 
     def outside_faults(self, lookups):
         return [lookup for lookup in lookups if not any(fault.affects(lookup) for fault in self.faults)]

@@ -23,6 +23,7 @@ class Lookup:
     cached: int
     found: int
     has_failed: bool
+    ends_at_lost_eviction: bool
 
 
 class Gateway:
@@ -66,7 +67,9 @@ class Gateway:
         cached = engine.cached_blocks(prompt)
         route = await self.client.lookup_route(MODEL, tokens)
         found_tokens = sum(score.matched_tokens for score in route.replicas if score.replica_id == engine.name)
-        return Lookup(time.monotonic(), engine.producer, cached, found_tokens // BLOCK_TOKENS, route.error is not None)
+        found = found_tokens // BLOCK_TOKENS
+        lost_ends = [segment.first_block + segment.blocks for segment in prompt if segment in engine.lost_evictions]
+        return Lookup(time.monotonic(), engine.producer, cached, found, route.error is not None, found in lost_ends)
 
 
 class Watcher:

@@ -1,5 +1,6 @@
-//! A cache that announces each block once and evicts prompts from their ends, as vLLM does, with one of two producers.
+//! An engine that announces each block once, as vLLM does, and its producer.
 
+use super::cache::{Block, Cache, Group, WINDOW_BLOCKS};
 use futures::future::try_join_all;
 use prefixd_client::Client;
 use prefixd_index::fingerprint;
@@ -7,27 +8,51 @@ use prefixd_proto::inferencecache::cache_event::Type;
 use prefixd_proto::inferencecache::{CacheEvent, CacheStateUpdate, PrefixEntry};
 use prefixd_simulator::engine::events::EventPublisher;
 use prefixd_test_support::stub_engine::StubEngine;
-use serde_json::json;
+use rmp::encode;
+use serde_json::{Value, json};
 use std::process::Stdio;
+use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
 pub(super) const BLOCK_TOKENS: usize = 16;
-const CACHE_BLOCKS: usize = 250;
+const CACHE_BLOCKS: usize = 120;
+
+/// The kinds of engines, which are measured separately.
+#[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) enum Kind {
+    /// A model with full attention, and a sidecar.
+    Dense,
+    /// A model with a sliding window, and a sidecar.
+    Hybrid,
+    /// A model with full attention, whose events are forwarded with the calls of the contract.
+    Unregistered,
+}
+
+/// What happens to an engine's events.
+#[derive(Copy, Clone, PartialEq)]
+pub(super) enum Delivery {
+    Complete,
+    /// All events are lost, which leaves a gap in their sequence numbers.
+    Lost,
+    /// Evictions are withheld without a gap, as if the index never applied them.
+    WithoutEvictions,
+}
 
 /// The ports of an engine, and the sidecar that reads them. The engine can't replay its events.
 struct Sidecar {
     http: StubEngine,
     events: EventPublisher,
-    process: Option<Child>,
+    /// The process and its state directory.
+    process: Option<(Child, TempDir)>,
 }
 
 pub(super) struct Engine {
     pub(super) name: &'static str,
-    /// While true, the announcements of stored blocks are lost.
-    pub(super) loses_events: bool,
-    /// Prefix hashes, the least recently used first.
-    cache: Vec<u64>,
-    /// Without a sidecar, the engine forwards its events with the calls of the contract.
+    pub(super) kind: Kind,
+    pub(super) delivery: Delivery,
+    /// Prefix hashes whose latest event was a lost eviction. Empty with a sidecar, which must notice the loss.
+    pub(super) lost_evictions: Vec<u64>,
+    cache: Cache,
     sidecar: Option<Sidecar>,
     client: Client,
 }
@@ -36,9 +61,34 @@ pub(super) fn hashes(prompt: &[u32]) -> Vec<u64> {
     fingerprint::chain(prompt, BLOCK_TOKENS).collect()
 }
 
-/// The engine's own names of some blocks.
-fn names(hashes: &[u64]) -> Vec<u64> {
-    hashes.iter().map(|hash| !hash).collect()
+/// The engine's own name of a block.
+fn name(hash: u64) -> u64 {
+    !hash
+}
+
+fn names(blocks: &[Block], group: Group) -> Vec<u64> {
+    blocks.iter().filter(|block| block.group == group).map(|block| name(block.hash)).collect()
+}
+
+fn write_msgpack(bytes: &mut Vec<u8>, value: &Value) -> Option<()> {
+    match value {
+        Value::Null => encode::write_nil(bytes).ok(),
+        Value::Bool(value) => encode::write_bool(bytes, *value).ok(),
+        Value::Number(number) => encode::write_u64(bytes, number.as_u64()?).ok(),
+        Value::String(text) => encode::write_str(bytes, text).ok(),
+        Value::Array(items) => {
+            encode::write_array_len(bytes, items.len() as u32).ok()?;
+            items.iter().try_for_each(|item| write_msgpack(bytes, item))
+        }
+        Value::Object(fields) => {
+            encode::write_map_len(bytes, fields.len() as u32).ok()?;
+            for (key, value) in fields {
+                encode::write_str(bytes, key).ok()?;
+                write_msgpack(bytes, value)?;
+            }
+            Some(())
+        }
+    }
 }
 
 async fn publish_events(http: &StubEngine) -> EventPublisher {
@@ -48,21 +98,40 @@ async fn publish_events(http: &StubEngine) -> EventPublisher {
     events
 }
 
-impl Engine {
-    pub(super) fn with_contract(name: &'static str, client: &Client) -> Self {
-        Self { name, loses_events: false, cache: Vec::new(), sidecar: None, client: client.clone() }
-    }
-
-    /// The sidecar isn't started yet.
-    pub(super) async fn with_sidecar(name: &'static str, client: &Client) -> Self {
+impl Sidecar {
+    async fn new() -> Self {
         let http = StubEngine::start();
         http.set_page("/v1/models", json!({"data": [{"id": "m", "owned_by": "vllm"}]}));
         let events = publish_events(&http).await;
-        Self { sidecar: Some(Sidecar { http, events, process: None }), ..Self::with_contract(name, client) }
+        Self { http, events, process: None }
     }
 
-    pub(super) fn has_sidecar(&self) -> bool {
-        self.sidecar.is_some()
+    async fn send(&mut self, event: &Value, delivery: Delivery) {
+        if delivery == Delivery::Lost {
+            self.events.lose();
+        } else {
+            self.events.send(|bytes| write_msgpack(bytes, event)).await;
+        }
+    }
+}
+
+impl Engine {
+    /// The sidecar isn't started yet.
+    pub(super) async fn new(name: &'static str, kind: Kind, client: &Client) -> Self {
+        let cache = match kind {
+            Kind::Hybrid => Cache::new(&[Group::FullAttention, Group::SlidingWindow]),
+            Kind::Dense | Kind::Unregistered => Cache::new(&[Group::FullAttention]),
+        };
+        let sidecar = if kind == Kind::Unregistered { None } else { Some(Sidecar::new().await) };
+        Self {
+            name,
+            kind,
+            delivery: Delivery::Complete,
+            lost_evictions: Vec::new(),
+            cache,
+            sidecar,
+            client: client.clone(),
+        }
     }
 
     /// Kills the sidecar, and starts another one without any state.
@@ -70,11 +139,13 @@ impl Engine {
         let Some(sidecar) = &mut self.sidecar else { return };
         let mut command = Command::new(prefixd_harness::binary());
         command.args(["sidecar", "--engine", &sidecar.http.url(), "--server", servers, "--replica-id", self.name]);
-        sidecar.process = Some(command.stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap());
+        let state_dir = TempDir::new().unwrap();
+        command.arg("--state-dir").arg(state_dir.path());
+        sidecar.process = Some((command.stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap(), state_dir));
     }
 
     pub(super) async fn restart(&mut self) {
-        self.cache.clear();
+        self.cache.shrink_to(0);
         match &mut self.sidecar {
             Some(sidecar) => sidecar.events = publish_events(&sidecar.http).await,
             None => self.clear_entries().await,
@@ -87,41 +158,72 @@ impl Engine {
     }
 
     pub(super) fn cached_blocks(&self, prompt: &[u32]) -> usize {
-        hashes(prompt).iter().take_while(|hash| self.cache.contains(hash)).count()
+        self.cache.hits(&hashes(prompt))
     }
 
     /// Evicts a prompt that shares no block with another, and caches it again.
     pub(super) async fn recompute(&mut self, prompt: &[u32]) {
-        let hashes = hashes(prompt);
-        self.cache.retain(|hash| !hashes.contains(hash));
-        if let Some(sidecar) = &mut self.sidecar {
-            sidecar.events.remove(&names(&hashes)).await;
+        let evicted = self.cache.evict(&hashes(prompt));
+        if self.sidecar.is_some() {
+            self.announce_evicted(&evicted).await;
         }
         self.compute(prompt).await;
     }
 
+    /// Evicts the least recently used blocks, as an engine does whose running requests need the memory.
+    pub(super) async fn shrink_to(&mut self, blocks: usize) {
+        let evicted = self.cache.shrink_to(blocks);
+        self.announce_evicted(&evicted).await;
+    }
+
     /// Caches a prompt, and announces the changes.
     pub(super) async fn compute(&mut self, prompt: &[u32]) {
-        let hits = self.cached_blocks(prompt);
         let hashes = hashes(prompt);
-        self.cache.retain(|hash| !hashes.contains(hash));
-        self.cache.extend(hashes.iter().rev());
-        let evicted: Vec<u64> = self.cache.drain(..self.cache.len().saturating_sub(CACHE_BLOCKS)).collect();
-        match &mut self.sidecar {
-            Some(sidecar) if self.loses_events => sidecar.events.lose(),
-            Some(sidecar) => {
-                let parent = names(&hashes[..hits]).pop();
-                sidecar.events.remove(&names(&evicted)).await;
-                sidecar.events.store(parent, &names(&hashes[hits..]), &prompt[hits * BLOCK_TOKENS..]).await;
+        let hits = self.cache.hits(&hashes);
+        let stored = self.cache.store(&hashes);
+        self.shrink_to(CACHE_BLOCKS).await;
+        let Some(sidecar) = &mut self.sidecar else { return self.report(&hashes, hits).await };
+        for &group in self.cache.groups {
+            let mut event = json!({
+                "type": "BlockStored",
+                "block_hashes": names(&stored, group),
+                "parent_block_hash": hashes[..hits].last().copied().map(name),
+                "token_ids": prompt[hits * BLOCK_TOKENS..],
+                "block_size": BLOCK_TOKENS,
+                "group_idx": group as u8,
+                "kv_cache_spec_kind": "full_attention",
+            });
+            if group == Group::SlidingWindow {
+                event["kv_cache_spec_kind"] = json!("sliding_window");
+                event["kv_cache_spec_sliding_window"] = json!(WINDOW_BLOCKS * BLOCK_TOKENS);
             }
-            None => self.forward(&hashes, hits, &evicted).await,
+            sidecar.send(&event, self.delivery).await;
         }
     }
 
-    async fn forward(&self, hashes: &[u64], hits: usize, evicted: &[u64]) {
-        let events = evicted.iter().map(|hash| self.event(Type::PrefixEvicted, &fingerprint::to_bytes(*hash)));
-        try_join_all(events.map(|event| self.client.publish(event))).await.unwrap();
-        if self.loses_events {
+    async fn announce_evicted(&mut self, blocks: &[Block]) {
+        if blocks.is_empty() || self.delivery == Delivery::WithoutEvictions {
+            return;
+        }
+        let hashes = blocks.iter().map(|block| block.hash);
+        if let Some(sidecar) = &mut self.sidecar {
+            for &group in self.cache.groups {
+                let event =
+                    json!({"type": "BlockRemoved", "block_hashes": names(blocks, group), "group_idx": group as u8});
+                sidecar.send(&event, self.delivery).await;
+            }
+        } else if self.delivery == Delivery::Lost {
+            self.lost_evictions.extend(hashes);
+        } else {
+            let events = hashes.map(|hash| self.event(Type::PrefixEvicted, &fingerprint::to_bytes(hash)));
+            try_join_all(events.map(|event| self.client.publish(event))).await.unwrap();
+        }
+    }
+
+    /// Reports the blocks after the first `hits` with the call of the contract.
+    async fn report(&mut self, hashes: &[u64], hits: usize) {
+        self.lost_evictions.retain(|hash| !hashes.contains(hash));
+        if self.delivery == Delivery::Lost {
             return;
         }
         let entries = hashes.iter().zip(1..).skip(hits).map(|(hash, blocks)| PrefixEntry {

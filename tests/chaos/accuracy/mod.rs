@@ -1,13 +1,15 @@
 //! Compares the index with the caches of simulated engines, after accidents of producers, engines and nodes in random
 //! order. docs/index/benchmarks.md has the results of the first test.
 //!
-//! - *Recall* is the found share of the cached blocks of conversations that have continued since the accident.
+//! - *Recall* is the found share of the cached blocks, in all conversations or in those that have continued.
 //! - *Excess* is the share of the found blocks that the engine doesn't hold, in all conversations.
 
+mod cache;
 mod engine;
 mod slow_peer;
 
-use engine::{BLOCK_TOKENS, Engine, hashes};
+use engine::{BLOCK_TOKENS, Delivery, Engine, Kind, hashes};
+use futures::{StreamExt, stream};
 use prefixd_client::{Client, ClientConfig};
 use prefixd_harness::cluster::{Cluster, WAIT_LIMIT};
 use prefixd_harness::command_line::{ctl, prefixd};
@@ -18,16 +20,19 @@ use prefixd_proto::inferencecache::LookupRouteRequest;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use std::collections::BTreeMap;
-use std::fmt;
+use std::collections::{BTreeMap, BTreeSet};
 
 const MIN_RECALL: f64 = 0.98;
 const MAX_EXCESS: f64 = 0.002;
 /// Turns between an accident and the measurement, and turns that are measured.
 const TURNS: usize = 45;
-/// Number of the latest conversations that can continue, and that are checked for excess.
+/// Number of the latest conversations that can continue.
 const ACTIVE_CONVERSATIONS: usize = 30;
-const CHECKED_CONVERSATIONS: usize = 100;
+/// Number of the latest conversations that are measured. Only a run with several rounds of accidents has more.
+const CHECKED_CONVERSATIONS: usize = 500;
+/// Blocks that an engine keeps under memory pressure: fewer than it stores between an accident and the measurement.
+const BLOCKS_UNDER_PRESSURE: usize = 40;
+const CONCURRENT_LOOKUPS: usize = 16;
 const SYSTEM_PROMPTS: [[u32; 4 * BLOCK_TOKENS]; 2] = [[1; _], [2; _]];
 
 #[derive(Copy, Clone, Debug)]
@@ -44,35 +49,46 @@ struct Conversation {
     engine: usize,
     prompt: Vec<u32>,
     /// True if a turn was looked up and computed during the measurement.
-    is_proven: bool,
+    has_continued: bool,
 }
 
-/// Counts of blocks.
+/// A part of some blocks.
+#[derive(Debug, Default)]
+struct Share {
+    part: usize,
+    total: usize,
+}
+
+impl Share {
+    fn add(&mut self, part: usize, total: usize) {
+        self.part += part;
+        self.total += total;
+    }
+
+    /// NaN without any block, which meets no limit.
+    fn ratio(&self) -> f64 {
+        self.part as f64 / self.total as f64
+    }
+}
+
 #[derive(Debug, Default)]
 struct Accuracy {
-    proven: usize,
-    recalled: usize,
-    found: usize,
-    excess: usize,
+    continued_recall: Share,
+    recall: Share,
+    /// Cached blocks of system prompts in use that a new conversation wouldn't find. Only sidecars recover them.
+    missing_system_blocks: usize,
+    excess: Share,
+    /// The excess without the matches that end at one of [`Engine::lost_evictions`].
+    avoidable_excess: Share,
 }
 
 impl Accuracy {
-    fn recall(&self) -> f64 {
-        self.recalled as f64 / self.proven as f64
+    fn has_little_excess(&self) -> bool {
+        self.avoidable_excess.ratio() <= MAX_EXCESS
     }
 
-    fn excess(&self) -> f64 {
-        self.excess as f64 / self.found as f64
-    }
-
-    fn is_acceptable(&self) -> bool {
-        self.recall() >= MIN_RECALL && self.excess() <= MAX_EXCESS
-    }
-}
-
-impl fmt::Display for Accuracy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:.1}% | {:.2}%", 100.0 * self.recall(), 100.0 * self.excess())
+    fn has_healed(&self) -> bool {
+        self.continued_recall.ratio() >= MIN_RECALL && self.missing_system_blocks == 0 && self.has_little_excess()
     }
 }
 
@@ -84,6 +100,8 @@ struct Fleet {
     observer: Client,
     engines: Vec<Engine>,
     conversations: Vec<Conversation>,
+    /// The engine and the system prompt of each first turn that was looked up during the measurement.
+    first_turns: BTreeSet<(usize, usize)>,
     rng: StdRng,
 }
 
@@ -113,12 +131,21 @@ impl Fleet {
         let gateway = Client::new(config.clone()).unwrap();
         let observer = Client::new(ClientConfig { is_dry_run: true, ..config }).unwrap();
         let engines = vec![
-            Engine::with_sidecar("e0", &gateway).await,
-            Engine::with_sidecar("e1", &gateway).await,
-            Engine::with_contract("e2", &gateway),
+            Engine::new("e0", Kind::Dense, &gateway).await,
+            Engine::new("e1", Kind::Dense, &gateway).await,
+            Engine::new("e2", Kind::Unregistered, &gateway).await,
+            Engine::new("e3", Kind::Hybrid, &gateway).await,
         ];
         let (_, rng) = seeded_rng();
-        let mut fleet = Self { servers: servers.join(","), gateway, observer, engines, conversations: Vec::new(), rng };
+        let mut fleet = Self {
+            servers: servers.join(","),
+            gateway,
+            observer,
+            engines,
+            conversations: Vec::new(),
+            first_turns: BTreeSet::new(),
+            rng,
+        };
         fleet.lose_events().await;
         fleet
     }
@@ -132,7 +159,7 @@ impl Fleet {
     async fn turn(&mut self, conversation: usize, text: &[u32], is_looked_up: bool) {
         let conversation = &mut self.conversations[conversation];
         conversation.prompt.extend(text);
-        conversation.is_proven = is_looked_up;
+        conversation.has_continued = is_looked_up;
         if is_looked_up {
             let request = if self.rng.random() { by_tokens } else { by_hashes };
             self.gateway.lookup(request(&conversation.prompt)).await.unwrap();
@@ -141,7 +168,10 @@ impl Fleet {
     }
 
     async fn begin(&mut self, engine: usize, system: usize, text: &[u32], is_looked_up: bool) {
-        self.conversations.push(Conversation { engine, prompt: SYSTEM_PROMPTS[system].into(), is_proven: false });
+        if is_looked_up {
+            self.first_turns.insert((engine, system));
+        }
+        self.conversations.push(Conversation { engine, prompt: SYSTEM_PROMPTS[system].into(), has_continued: false });
         self.turn(self.conversations.len() - 1, text, is_looked_up).await;
     }
 
@@ -156,7 +186,9 @@ impl Fleet {
             let is_looked_up = self.rng.random_bool(0.9);
             let count = self.conversations.len();
             if turn % 2 == 0 {
-                self.begin(turn / 2 % self.engines.len(), turn / 2 % SYSTEM_PROMPTS.len(), &text, is_looked_up).await;
+                let engine = turn / 2 % self.engines.len();
+                let system = turn / 2 / self.engines.len() % SYSTEM_PROMPTS.len();
+                self.begin(engine, system, &text, is_looked_up).await;
             } else {
                 let conversation = self.rng.random_range(count.saturating_sub(ACTIVE_CONVERSATIONS)..count);
                 self.turn(conversation, &text, is_looked_up).await;
@@ -165,14 +197,21 @@ impl Fleet {
     }
 
     async fn lose_events(&mut self) {
-        self.set_event_loss(true);
+        self.set_delivery(Delivery::Lost);
         self.play().await;
-        self.set_event_loss(false);
+        self.shrink_caches().await;
+        self.set_delivery(Delivery::Complete);
     }
 
-    fn set_event_loss(&mut self, loses_events: bool) {
+    fn set_delivery(&mut self, delivery: Delivery) {
         for engine in &mut self.engines {
-            engine.loses_events = loses_events;
+            engine.delivery = delivery;
+        }
+    }
+
+    async fn shrink_caches(&mut self) {
+        for engine in &mut self.engines {
+            engine.shrink_to(BLOCKS_UNDER_PRESSURE).await;
         }
     }
 
@@ -229,42 +268,92 @@ impl Fleet {
         matches.map(|score| (score.replica_id, score.matched_tokens as usize / BLOCK_TOKENS)).collect()
     }
 
-    /// Returns the accuracy for the engines with a sidecar, and for the others.
-    async fn measure(&self) -> [Accuracy; 2] {
-        let mut with_sidecar = Accuracy::default();
-        let mut with_contract = Accuracy::default();
-        for conversation in self.conversations.iter().rev().take(CHECKED_CONVERSATIONS) {
-            let found = self.found_blocks(&conversation.prompt).await;
+    async fn measure(&self) -> BTreeMap<Kind, Accuracy> {
+        let mut measured = BTreeMap::<Kind, Accuracy>::new();
+        let conversations = self.conversations.iter().rev().take(CHECKED_CONVERSATIONS);
+        let lookups = conversations.clone().map(|conversation| self.found_blocks(&conversation.prompt));
+        let matches: Vec<_> = stream::iter(lookups).buffered(CONCURRENT_LOOKUPS).collect().await;
+        for (conversation, found) in conversations.zip(matches) {
+            let hashes = hashes(&conversation.prompt);
             for (number, engine) in self.engines.iter().enumerate() {
-                let accuracy = if engine.has_sidecar() { &mut with_sidecar } else { &mut with_contract };
+                let accuracy = measured.entry(engine.kind).or_default();
                 let found = found.get(engine.name).copied().unwrap_or(0);
                 let cached = engine.cached_blocks(&conversation.prompt);
-                accuracy.found += found;
-                accuracy.excess += found.saturating_sub(cached);
-                if conversation.is_proven && conversation.engine == number {
-                    accuracy.proven += cached;
-                    accuracy.recalled += found.min(cached);
+                let excess = found.saturating_sub(cached);
+                if conversation.engine == number {
+                    accuracy.recall.add(found.min(cached), cached);
+                    if conversation.has_continued {
+                        accuracy.continued_recall.add(found.min(cached), cached);
+                    }
+                } else if excess == 0 {
+                    // The system prompts on the other engines would dilute the excess.
+                    continue;
+                }
+                accuracy.excess.add(excess, found);
+                if hashes[..found].last().is_none_or(|hash| !engine.lost_evictions.contains(hash)) {
+                    accuracy.avoidable_excess.add(excess, found);
                 }
             }
         }
-        [with_sidecar, with_contract]
+        for &(engine, system) in &self.first_turns {
+            let engine = &self.engines[engine];
+            if engine.kind != Kind::Unregistered {
+                let found = self.found_blocks(&SYSTEM_PROMPTS[system]).await.remove(engine.name).unwrap_or(0);
+                let cached = engine.cached_blocks(&SYSTEM_PROMPTS[system]);
+                measured.entry(engine.kind).or_default().missing_system_blocks += cached.saturating_sub(found);
+            }
+        }
+        measured
     }
 
-    /// Plays traffic, and waits without further traffic until the index is accurate. Prints a row of the table.
+    /// Waits, while no conversation continues, until each kind of engine meets a condition.
+    async fn wait_for(
+        &mut self,
+        cluster: &Cluster,
+        what: &str,
+        meets: fn(&Accuracy) -> bool,
+    ) -> BTreeMap<Kind, Accuracy> {
+        self.wait_for_producers(cluster).await;
+        let attempt = async || {
+            let measured = self.measure().await;
+            if measured.values().all(meets) { Ok(measured) } else { Err(format!("{measured:?}")) }
+        };
+        cluster.wait(what, attempt).await
+    }
+
+    /// Plays traffic, and waits until the index is accurate. Most accidents remove the old entries, so the excess is
+    /// measured again after the eviction of newer blocks.
     async fn assert_heals(&mut self, cluster: &Cluster, accident: &str) {
         self.play().await;
         self.wait_for_producers(cluster).await;
+        self.first_turns.clear();
         for conversation in &mut self.conversations {
-            conversation.is_proven = false;
+            conversation.has_continued = false;
         }
         self.play().await;
+        let healed = self.wait_for(cluster, &format!("accuracy after {accident}"), Accuracy::has_healed).await;
+        self.shrink_caches().await;
+        let shrunk = self.wait_for(cluster, &format!("evictions after {accident}"), Accuracy::has_little_excess).await;
+        for (kind, accuracy) in healed {
+            let continued = 100.0 * accuracy.continued_recall.ratio();
+            let all = 100.0 * accuracy.recall.ratio();
+            let excess = 100.0 * accuracy.excess.ratio().max(shrunk[&kind].excess.ratio());
+            println!(
+                "{accident}, {kind:?}: recall {continued:.1}% of continued, {all:.1}% of all; excess {excess:.2}%"
+            );
+        }
+    }
+
+    /// The control: without evictions, each kind of engine must exceed the limit.
+    async fn assert_needs_evictions(&mut self, cluster: &Cluster) {
+        self.set_delivery(Delivery::WithoutEvictions);
+        self.play().await;
+        self.shrink_caches().await;
         self.wait_for_producers(cluster).await;
-        let is_accurate = async || {
-            let measured = self.measure().await;
-            if measured.iter().all(Accuracy::is_acceptable) { Ok(measured) } else { Err(format!("{measured:?}")) }
-        };
-        let [with_sidecar, with_contract] = cluster.wait(&format!("accuracy after {accident}"), is_accurate).await;
-        println!("| {accident} | {with_sidecar} | {with_contract} |");
+        for (kind, accuracy) in self.measure().await {
+            println!("EvictionsAreWithheld, {kind:?}: excess {:.2}%", 100.0 * accuracy.excess.ratio());
+            assert!(accuracy.avoidable_excess.ratio() > MAX_EXCESS, "{kind:?}: {accuracy:?}");
+        }
     }
 }
 
@@ -292,6 +381,7 @@ async fn the_index_agrees_with_the_engines_after_any_accident() {
             fleet.assert_heals(&cluster, &format!("{accident:?}")).await;
         }
     }
+    fleet.assert_needs_evictions(&cluster).await;
     cluster.assert_no_panic();
 }
 

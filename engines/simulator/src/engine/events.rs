@@ -126,7 +126,7 @@ impl EventPublisher {
     }
 
     /// Sends an event that was written with `write`. Writing to memory can't fail.
-    async fn send(&mut self, write: impl FnOnce(&mut Vec<u8>) -> Option<()>) -> Option<()> {
+    pub async fn send(&mut self, write: impl FnOnce(&mut Vec<u8>) -> Option<()>) -> Option<()> {
         let mut payload = Vec::new();
         encode::write_array_len(&mut payload, 3).ok()?;
         encode::write_f64(&mut payload, rand::random()).ok()?;

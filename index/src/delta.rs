@@ -254,6 +254,8 @@ pub struct Heartbeat {
     pub stored_blocks: u32,
     /// How many of `stored_blocks` the producer couldn't report, because their ancestors are unknown.
     pub unplaced_blocks: u32,
+    /// Number of data-parallel ranks at the engine's address; 0 if it is unknown.
+    pub ranks: u32,
     /// Stats of the engine, if they are known.
     pub stats: Option<Stats>,
 }

@@ -125,6 +125,7 @@ pub fn heartbeat(message: &wire::HeartbeatRequest, at_us: u64) -> (ReplicaId, He
         is_cache_incomplete: message.cache_incomplete,
         stored_blocks: message.stored_blocks,
         unplaced_blocks: message.unplaced_blocks.min(message.stored_blocks),
+        ranks: message.ranks,
         stats,
     };
     (id, heartbeat)
@@ -144,6 +145,7 @@ pub fn heartbeat_message(id: ReplicaId, heartbeat: &Heartbeat) -> wire::Heartbea
         needs_lookups: false,
         stored_blocks: heartbeat.stored_blocks,
         unplaced_blocks: heartbeat.unplaced_blocks,
+        ranks: heartbeat.ranks,
     }
 }
 

@@ -80,6 +80,9 @@ pub const KUBERNETES_FAILING: Code = Code::new("kubernetes_failing", "Calls to K
 /// A subscriber can't report new blocks, because it doesn't know the blocks before them.
 pub const BLOCKS_UNPLACED: Code = Code::new("blocks_unplaced", "New blocks of some engines aren't indexed");
 
+/// Only some of an engine's data-parallel ranks are reported.
+pub const RANKS_UNHEARD: Code = Code::new("ranks_unheard", "Some ranks of an engine aren't indexed");
+
 /// Matches end at a block that the index lacks, although it has later blocks.
 pub const BLOCKS_MISSING: Code = Code::new("blocks_missing", "Missing blocks hide cached prompts");
 

@@ -476,8 +476,10 @@ type HeartbeatRequest struct {
 	StoredBlocks uint32 `protobuf:"varint,9,opt,name=stored_blocks,json=storedBlocks,proto3" json:"stored_blocks,omitempty"`
 	// The stored blocks that the producer couldn't report, because it doesn't know the blocks before them.
 	UnplacedBlocks uint32 `protobuf:"varint,10,opt,name=unplaced_blocks,json=unplacedBlocks,proto3" json:"unplaced_blocks,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Number of data-parallel ranks at the replica's address, whoever reports them; 0 if it is unknown.
+	Ranks         uint32 `protobuf:"varint,11,opt,name=ranks,proto3" json:"ranks,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *HeartbeatRequest) Reset() {
@@ -576,6 +578,13 @@ func (x *HeartbeatRequest) GetStoredBlocks() uint32 {
 func (x *HeartbeatRequest) GetUnplacedBlocks() uint32 {
 	if x != nil {
 		return x.UnplacedBlocks
+	}
+	return 0
+}
+
+func (x *HeartbeatRequest) GetRanks() uint32 {
+	if x != nil {
+		return x.Ranks
 	}
 	return 0
 }
@@ -898,7 +907,7 @@ const file_prefixd_engine_v1_engine_proto_rawDesc = "" +
 	"\bREPLACED\x10\x02\x12\x12\n" +
 	"\x0eNOT_REGISTERED\x10\x03B\n" +
 	"\n" +
-	"\b_entries\"\x82\x03\n" +
+	"\b_entries\"\x98\x03\n" +
 	"\x10HeartbeatRequest\x12\x1b\n" +
 	"\ttenant_id\x18\x01 \x01(\tR\btenantId\x12\x19\n" +
 	"\bmodel_id\x18\x02 \x01(\tR\amodelId\x12\x1d\n" +
@@ -911,7 +920,8 @@ const file_prefixd_engine_v1_engine_proto_rawDesc = "" +
 	"\rneeds_lookups\x18\b \x01(\bR\fneedsLookups\x12#\n" +
 	"\rstored_blocks\x18\t \x01(\rR\fstoredBlocks\x12'\n" +
 	"\x0funplaced_blocks\x18\n" +
-	" \x01(\rR\x0eunplacedBlocks\"N\n" +
+	" \x01(\rR\x0eunplacedBlocks\x12\x14\n" +
+	"\x05ranks\x18\v \x01(\rR\x05ranks\"N\n" +
 	"\x11HeartbeatResponse\x12!\n" +
 	"\fneeds_report\x18\x01 \x01(\bR\vneedsReport\x12\x16\n" +
 	"\x06period\x18\x02 \x01(\x04R\x06period\"\xa2\x01\n" +

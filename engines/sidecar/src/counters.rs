@@ -28,6 +28,8 @@ pub struct Counters {
     pub(crate) reporting: Gauge,
     /// 1 while the engine's events can't be reached. It isn't exported.
     pub(crate) unreachable: Gauge,
+    /// 1 while this rank can't be reached, but another rank of the engine is reported. It isn't exported.
+    pub(crate) elsewhere: Gauge,
     /// 1 while the engine computes prompts without sending events. It isn't exported.
     pub(crate) silent: Gauge,
     held: Gauge,
@@ -94,10 +96,10 @@ impl Replicas {
         self.by_id.lock().remove(replica_id);
     }
 
-    /// Returns true if there are replicas, and the cluster accepts the reports of all.
+    /// Returns true if there are replicas, and the cluster accepts the reports of all that aren't on other machines.
     pub fn is_healthy(&self) -> bool {
         let replicas = self.by_id.lock();
-        !replicas.is_empty() && replicas.values().all(|counters| counters.reporting.get() == 1)
+        !replicas.is_empty() && replicas.values().all(|rank| rank.reporting.get() == 1 || rank.elsewhere.get() == 1)
     }
 }
 

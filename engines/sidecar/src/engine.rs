@@ -328,7 +328,9 @@ impl Connection {
         };
         let seconds = read_at.duration_since(self.metrics_at).as_secs_f64();
         self.metrics_at = read_at;
+        let is_reported = self.ranks.values().any(|rank| rank.counters.reporting.get() == 1);
         for (number, rank) in &mut self.ranks {
+            rank.counters.elsewhere.set(i64::from(is_reported && rank.counters.unreachable.get() == 1));
             let values = metrics.as_ref().and_then(|metrics| metrics.ranks.get(number));
             if let Some(values) = values {
                 let messages = rank.counters.messages.get();

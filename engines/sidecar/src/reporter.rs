@@ -36,6 +36,8 @@ pub struct Identity {
     pub started_at: Option<f64>,
     /// True if peers can pull the blocks that the engine has offloaded.
     pub has_peer_tier: bool,
+    /// Number of the engine's data-parallel ranks, including those whose events can't be reached.
+    pub ranks: u32,
 }
 
 impl Identity {
@@ -238,6 +240,7 @@ impl Reporter {
             needs_lookups: self.needs_lookups(now),
             stored_blocks: u32::try_from(recent.stored).unwrap_or(u32::MAX),
             unplaced_blocks: u32::try_from(recent.unplaced).unwrap_or(u32::MAX),
+            ranks: registered.ranks,
         })
     }
 

@@ -154,6 +154,7 @@ impl EngineSettings {
             model_id: model.unwrap_or_default(),
             started_at: engine.started_at,
             has_peer_tier: engine.has_peer_tier,
+            ranks: u32::try_from(ranks).unwrap_or(u32::MAX),
             replica: RegisteredReplica {
                 replica_id: format!("{}{suffix}", self.replica_id),
                 address: self.address.clone(),

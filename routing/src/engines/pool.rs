@@ -243,9 +243,7 @@ impl Replica {
             scheme: first.info.scheme.as_str().into(),
             block_tokens: first.info.block_tokens,
         });
-        let ranks = all.chunk_by(|a, b| a.engine.id == b.engine.id);
-        let has_ranks: Vec<bool> = ranks.flat_map(|ranks| std::iter::repeat_n(ranks.len() > 1, ranks.len())).collect();
-        let replica = |(one, has_ranks): (Registered, bool)| {
+        let replica = |one: Registered| {
             let is_from_node = one.is_from_node();
             let Registered {
                 record,
@@ -261,7 +259,7 @@ impl Replica {
             let reports = if is_from_node && reports == Reports::Draining { Reports::None } else { reports };
             let id = record.registration.id.replica;
             let info = record.registration.info;
-            Arc::new(Self {
+            Self {
                 load: loads.get(id.as_str()).map(|(load, _)| *load),
                 gpu_tokens: loads.get(id.as_str()).and_then(|(_, tokens)| *tokens),
                 indexed_tokens: entries.saturating_mul(info.block_tokens.into()),
@@ -275,7 +273,7 @@ impl Replica {
                     2 => Role::Decode,
                     _ => Role::Both,
                 },
-                rank: has_ranks.then_some(info.rank),
+                rank: Some(info.rank),
                 bootstrap_port: info.bootstrap_port,
                 kind: info.engine,
                 version: info.version,
@@ -286,9 +284,32 @@ impl Replica {
                 incomplete_since_us,
                 is_from_node,
                 last_report_us,
-            })
+            }
         };
-        all.into_iter().zip(has_ranks).map(replica).collect()
+        let registered: Vec<Self> = all.into_iter().map(replica).collect();
+        registered.chunk_by(|a, b| a.engine.id == b.engine.id).flat_map(Self::all_ranks).map(Arc::new).collect()
+    }
+
+    /// Completes the registered ranks of one engine with the other ranks in its metrics, whose caches are unknown.
+    fn all_ranks(registered: &[Self]) -> Vec<Self> {
+        let Some(first) = registered.first() else { return Vec::new() };
+        let mut ranks = first.engine.ranks();
+        let mut all = registered.to_vec();
+        if ranks.len() > 1 {
+            ranks.retain(|rank| registered.iter().all(|replica| replica.rank != Some(*rank)));
+            all.extend(ranks.into_iter().map(|rank| Self {
+                url: first.url.clone(),
+                role: first.role,
+                bootstrap_port: first.bootstrap_port,
+                kind: first.kind.clone(),
+                model: first.model.clone(),
+                is_from_node: first.is_from_node,
+                ..Self::of_rank(Arc::clone(&first.engine), rank, true)
+            }));
+        } else if let [only] = &mut all[..] {
+            only.rank = None;
+        }
+        all
     }
 
     /// Name of the model that the replica is registered for.

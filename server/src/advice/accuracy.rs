@@ -5,11 +5,13 @@
 
 use crate::advice::lookup::{REGISTERED_GAP_FIX, UNREGISTERED_GAP_FIX};
 use crate::finding_codes as codes;
+use prefixd_index::View;
 use prefixd_index::delta::Heartbeat;
-use prefixd_index::engine::ReplicaId;
+use prefixd_index::engine::{EngineStatus, ReplicaId};
 use prefixd_proto::finding::{Finding, Severity};
 use prefixd_proto::live::ModelGaps;
 use prefixd_raft::producer_names;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A finding needs at least this many unplaced blocks among an engine's recently stored blocks.
 const MIN_UNPLACED_BLOCKS: u32 = 16;
@@ -17,6 +19,36 @@ const MIN_UNPLACED_BLOCKS: u32 = 16;
 const MIN_UNPLACED_SHARE: f64 = 0.2;
 /// Older heartbeats are ignored.
 const MAX_HEARTBEAT_AGE_US: u64 = 30_000_000;
+/// Time after the registration of a rank within which the engine's other ranks are expected.
+const RANKS_GRACE_US: u64 = 10_000_000;
+
+/// Names the engines that have more data-parallel ranks than are reported with their address.
+pub(crate) fn unheard_ranks(view: &View, now_us: u64) -> Option<Finding> {
+    let replicas = view.engines();
+    let mut heard: BTreeMap<_, BTreeSet<u32>> = BTreeMap::new();
+    let mut expected = BTreeMap::new();
+    for replica in replicas.iter().filter(|replica| replica.state.status == EngineStatus::Active) {
+        let id = &replica.engine.registration.id;
+        let info = &replica.engine.registration.info;
+        let engine = (&id.tenant, &id.model, &info.address);
+        heard.entry(engine).or_default().insert(info.rank);
+        let is_settled = now_us.saturating_sub(replica.engine.registered_us) >= RANKS_GRACE_US;
+        if is_settled && let Some(heartbeat) = view.heartbeat(id) {
+            expected.entry(engine).or_insert((id, heartbeat.ranks as usize));
+        }
+    }
+    let affected: Vec<_> = expected.into_iter().filter(|(engine, (_, ranks))| heard[engine].len() < *ranks).collect();
+    if affected.is_empty() {
+        return None;
+    }
+    let engines = producer_names::list(&affected, |(engine, (id, ranks))| {
+        format!("{} of {ranks} in the engine with {}", ranks - heard[engine].len(), producer_names::describe(id))
+    });
+    let problem = format!("no events arrive from some data-parallel ranks, so lookups miss their caches: {engines}");
+    let fix = "run a sidecar for each machine of the engine, all with the same --address, and name the machine in \
+               --events and --replay; if they run, check that they can reach the event ports";
+    Some(Finding::new(Severity::Degraded, codes::RANKS_UNHEARD, problem, fix))
+}
 
 /// Share of an engine's recently stored blocks that its subscriber couldn't place; `None` if it is unknown.
 pub(crate) fn unplaced_share(heartbeat: &Heartbeat, now_us: u64) -> Option<f64> {

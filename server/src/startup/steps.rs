@@ -176,6 +176,7 @@ impl<'a> Startup<'a> {
             }
             if let Some(reporting) = reporting.upgrade() {
                 let node = &reporting.node;
+                findings.extend(accuracy::unheard_ranks(&node.view(), node.now_us()));
                 findings.extend(accuracy::unplaced_blocks(&node.view().heartbeats(), node.now_us()));
                 findings.extend(accuracy::missing_blocks(&reporting.index_live.gaps.notable()));
             }

@@ -2,7 +2,7 @@
 
 use super::report::Problem;
 use anyhow::{Context, anyhow};
-use prefixd_kinds::description::{Description, EVENTS_PORT, Sockets};
+use prefixd_kinds::description::{Description, EVENTS_PORT, Events, Sockets};
 use prefixd_net::http_client::HttpClient;
 use prefixd_net::{BaseUrl, error_chain};
 use prefixd_routing::engines::probe::Probe;
@@ -113,6 +113,8 @@ async fn why_unreachable<'a>(engine: &'a Description, url: &BaseUrl, rank: u32) 
         reason
     } else if url.is_loopback() && connects_out(rank).await {
         "the engine connects to this port instead of listening on it: its endpoint must have a * for the host"
+    } else if matches!(&engine.events, Events::On(ranks) if ranks.len() > 1) {
+        "the rank may run on another machine, which needs its own sidecar with --events and --replay"
     } else {
         "events are disabled, or the engine uses a different port"
     }

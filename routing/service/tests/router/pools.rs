@@ -7,7 +7,7 @@ use prefixd_harness::findings::findings_text;
 use prefixd_proto::admin::StatusRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
-use prefixd_proto::engine::{RegisterRequest, ReportRequest};
+use prefixd_proto::engine::{HeartbeatRequest, RegisterRequest, ReportRequest};
 use prefixd_routing_protocols::ext_proc::BodySendMode::Buffered;
 use prefixd_routing_protocols::ext_proc::processing_request::Request as Part;
 use prefixd_routing_protocols::ext_proc::processing_response::Response as Answer;
@@ -413,5 +413,40 @@ async fn checks_addresses_and_names_sidecars_of_another_tenant() {
     chosen(&server, "/v1/route", "m").await;
     let findings = findings(&server).await;
     assert!(findings.contains("sidecars report only for acme") && findings.contains("no_engine"), "{findings}");
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn an_unheard_rank_gets_requests_and_is_a_finding_until_it_is_reported() {
+    let stub = start_engine("m");
+    stub.set_page("/metrics", "vllm:num_requests_running{engine=\"0\"} 0\nvllm:num_requests_running{engine=\"1\"} 0\n");
+    let server = start(&[], &[]).await;
+    let address = stub.address.to_string();
+    register(&server, engine("dp0", &address), &[]).await;
+    let mut seed = 0;
+    for rank in ["0", "1"] {
+        let is_chosen = async || {
+            seed += 1;
+            route(&server, &prompt("m", seed)).await["headers"]["x-data-parallel-rank"] == rank
+        };
+        wait_until("each rank gets a request", is_chosen).await;
+    }
+
+    let heartbeat = HeartbeatRequest {
+        tenant_id: "t".into(),
+        model_id: "m".into(),
+        replica_id: "dp0".into(),
+        epoch: server.running.node.view().engines()[0].engine.epoch,
+        ranks: 2,
+        ..Default::default()
+    };
+    let mut client = EngineReportsClient::new(server.channel().await);
+    let mut is_unheard = async || {
+        client.heartbeat(heartbeat.clone()).await.unwrap();
+        findings(&server).await.contains("1 of 2 in the engine with replica \"dp0\"")
+    };
+    wait_until("the finding begins", &mut is_unheard).await;
+    register(&server, wire::RegisteredReplica { data_parallel_rank: 1, ..engine("dp1", &address) }, &[]).await;
+    wait_until("the finding ends", async || !is_unheard().await).await;
     server.stop().await;
 }

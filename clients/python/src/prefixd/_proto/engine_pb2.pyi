@@ -78,7 +78,7 @@ class ReportResponse(_message.Message):
     def __init__(self, result: _Optional[_Union[ReportResponse.Result, str]] = ..., period: _Optional[int] = ..., entries: _Optional[int] = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
-    __slots__ = ("tenant_id", "model_id", "replica_id", "epoch", "stats", "report_delay_ms", "cache_incomplete", "needs_lookups", "stored_blocks", "unplaced_blocks")
+    __slots__ = ("tenant_id", "model_id", "replica_id", "epoch", "stats", "report_delay_ms", "cache_incomplete", "needs_lookups", "stored_blocks", "unplaced_blocks", "ranks")
     TENANT_ID_FIELD_NUMBER: _ClassVar[int]
     MODEL_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
@@ -89,6 +89,7 @@ class HeartbeatRequest(_message.Message):
     NEEDS_LOOKUPS_FIELD_NUMBER: _ClassVar[int]
     STORED_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     UNPLACED_BLOCKS_FIELD_NUMBER: _ClassVar[int]
+    RANKS_FIELD_NUMBER: _ClassVar[int]
     tenant_id: str
     model_id: str
     replica_id: str
@@ -99,7 +100,8 @@ class HeartbeatRequest(_message.Message):
     needs_lookups: bool
     stored_blocks: int
     unplaced_blocks: int
-    def __init__(self, tenant_id: _Optional[str] = ..., model_id: _Optional[str] = ..., replica_id: _Optional[str] = ..., epoch: _Optional[int] = ..., stats: _Optional[_Union[_inferencecache_pb2.ReplicaStats, _Mapping[str, object]]] = ..., report_delay_ms: _Optional[int] = ..., cache_incomplete: bool = ..., needs_lookups: bool = ..., stored_blocks: _Optional[int] = ..., unplaced_blocks: _Optional[int] = ...) -> None: ...
+    ranks: int
+    def __init__(self, tenant_id: _Optional[str] = ..., model_id: _Optional[str] = ..., replica_id: _Optional[str] = ..., epoch: _Optional[int] = ..., stats: _Optional[_Union[_inferencecache_pb2.ReplicaStats, _Mapping[str, object]]] = ..., report_delay_ms: _Optional[int] = ..., cache_incomplete: bool = ..., needs_lookups: bool = ..., stored_blocks: _Optional[int] = ..., unplaced_blocks: _Optional[int] = ..., ranks: _Optional[int] = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
     __slots__ = ("needs_report", "period")

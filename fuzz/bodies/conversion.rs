@@ -74,7 +74,8 @@ fn updates(message: &[u8], drops: &mut DropCounts) -> Vec<Delta> {
 }
 
 fn lookup(index: &Index, message: LookupRouteRequest) {
-    let request = lookups::request(&message, 4_096);
+    let media = lookups::media(&message);
+    let request = lookups::request(&message, &media, 4_096);
     let (config, mut scratch) = (RankConfig::default(), LookupScratch::default());
     let sent = index.view().with_answer(&request, index.time_us(), &config, &mut scratch, &|| false, |answer| {
         LookupReply {

@@ -37,6 +37,8 @@ pub fn run(data: &[u8]) {
             block_token_counts: &[],
             token_ids: &[],
             cache_salt: "",
+            media: &[],
+            count_gpu_tokens: false,
             prompt: Prompt::Absent,
             ttft_ms: 1,
         };

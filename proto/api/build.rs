@@ -10,8 +10,8 @@ use std::path::PathBuf;
 const FILES: [&str; 2] = ["inferencecache/v1alpha1/inferencecache.proto", "prefixd/engine/v1/engine.proto"];
 
 /// Messages of the contract that src/json.rs reads.
-const JSON_MESSAGES: [&str; 6] =
-    ["LookupRouteRequest", "SLO", "CacheStateUpdate", "PrefixEntry", "ReplicaStats", "CacheEvent"];
+const JSON_MESSAGES: [&str; 7] =
+    ["LookupRouteRequest", "Media", "SLO", "CacheStateUpdate", "PrefixEntry", "ReplicaStats", "CacheEvent"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?);

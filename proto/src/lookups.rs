@@ -2,12 +2,27 @@
 
 use crate::{engines, inferencecache as wire};
 use bytes::Bytes;
+use prefixd_index::fingerprint::{MAX_MEDIA, Media};
 use prefixd_index::{AnswerRef, CacheState, LookupRequest, Prompt, Reason, ScoreRef};
 use std::num::NonZeroU32;
 
+/// Converts the media of a lookup request for [`request`]. An item beyond the limit shows that there are too many.
+pub fn media(message: &wire::LookupRouteRequest) -> Vec<Media> {
+    let mut media = Vec::new();
+    for item in message.media.iter().take(MAX_MEDIA + 1) {
+        media.push(Media { id: item.id.clone(), offset: item.offset as usize, length: item.length as usize });
+    }
+    media.sort_by_key(|item| item.offset);
+    media
+}
+
 /// Converts a lookup request. Its prompt is [`Prompt::Untokenized`] if it has more than `max_tokens` token ids, or only
 /// a text; usable token ids are passed in a field of their own. The index ignores the prompt if there are hashes.
-pub fn request(message: &wire::LookupRouteRequest, max_tokens: usize) -> LookupRequest<'_, Bytes> {
+pub fn request<'a>(
+    message: &'a wire::LookupRouteRequest,
+    media: &'a [Media],
+    max_tokens: usize,
+) -> LookupRequest<'a, Bytes> {
     let has_too_many_tokens = message.token_ids.len() > max_tokens;
     let has_only_text = message.token_ids.is_empty() && !message.prompt_text.is_empty();
     LookupRequest {
@@ -21,6 +36,8 @@ pub fn request(message: &wire::LookupRouteRequest, max_tokens: usize) -> LookupR
         block_token_counts: &message.block_token_counts,
         token_ids: if has_too_many_tokens { &[] } else { &message.token_ids },
         cache_salt: &message.cache_salt,
+        media,
+        count_gpu_tokens: message.count_gpu_tokens,
         prompt: if has_too_many_tokens || has_only_text { Prompt::Untokenized } else { Prompt::Absent },
         ttft_ms: message.slo.map_or(0, |slo| slo.ttft_ms),
     }
@@ -71,6 +88,7 @@ pub(crate) fn score_to_wire(score: ScoreRef<'_>) -> wire::ReplicaScore {
         matched_tokens: score.matched_tokens,
         estimated_cache_hit_prob: score.hit_prob,
         tier: score.tier,
+        gpu_tokens: score.gpu_tokens,
     }
 }
 
@@ -111,7 +129,7 @@ mod tests {
         ] {
             let message =
                 wire::LookupRouteRequest { token_ids: vec![1; tokens], prompt_text: text.into(), ..Default::default() };
-            let converted = request(&message, 4);
+            let converted = request(&message, &[], 4);
             assert_eq!(converted.token_ids.len(), kept_tokens, "{tokens} {text}");
             assert_eq!(converted.prompt, prompt, "{tokens} {text}");
         }
@@ -130,7 +148,7 @@ mod tests {
         };
         let config = RankConfig::default();
         let mut scratch = LookupScratch::default();
-        index.view().with_answer(&request(&message, 10), NOW_US, &config, &mut scratch, &|| false, |answer| {
+        index.view().with_answer(&request(&message, &[], 10), NOW_US, &config, &mut scratch, &|| false, |answer| {
             LookupReply {
                 answer: Ok(answer),
                 adapter: &message.adapter_id,

@@ -254,8 +254,11 @@ fn prefix_hashes<B: AsRef<[u8]>>(request: &LookupRequest<'_, B>, block_tokens: O
         Prompt::Tokens(tokens) if request.token_ids.is_empty() => tokens,
         _ => request.token_ids,
     };
-    let root = (!request.cache_salt.is_empty()).then(|| fingerprint::salt_root(request.cache_salt));
-    fingerprint::chain_from(root, tokens, block_tokens.get() as usize).take(MAX_CHAIN_BLOCKS).collect()
+    if !request.has_valid_media(tokens) {
+        return Vec::new();
+    }
+    let hashes = fingerprint::prompt_chain(request.salt_root(), tokens, request.media, block_tokens.get() as usize);
+    hashes.take(MAX_CHAIN_BLOCKS).collect()
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ const WORKSPACE: &[(&str, &[&str])] = &[
     ("storage", &[]),
     ("net", &[]),
     ("tokenizer", &["net"]),
-    ("kinds", &["net"]),
+    ("kinds", &["fingerprint", "net"]),
     ("api", &[]),
     ("proto", &["api", "index"]),
     ("raft", &["index", "storage", "proto", "net"]),

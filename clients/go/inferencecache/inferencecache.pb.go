@@ -135,7 +135,7 @@ func (x RegisteredReplica_Role) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use RegisteredReplica_Role.Descriptor instead.
 func (RegisteredReplica_Role) EnumDescriptor() ([]byte, []int) {
-	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{14, 0}
+	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{15, 0}
 }
 
 type RegisteredReplica_State int32
@@ -191,7 +191,7 @@ func (x RegisteredReplica_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use RegisteredReplica_State.Descriptor instead.
 func (RegisteredReplica_State) EnumDescriptor() ([]byte, []int) {
-	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{14, 1}
+	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{15, 1}
 }
 
 type CacheEvent_Type int32
@@ -251,7 +251,7 @@ func (x CacheEvent_Type) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use CacheEvent_Type.Descriptor instead.
 func (CacheEvent_Type) EnumDescriptor() ([]byte, []int) {
-	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{15, 0}
+	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{16, 0}
 }
 
 type RenderTemplateRequest struct {
@@ -501,9 +501,15 @@ type LookupRouteRequest struct {
 	MaxReplicas uint32 `protobuf:"varint,101,opt,name=max_replicas,json=maxReplicas,proto3" json:"max_replicas,omitempty"`
 	// Cache salt of the request, if it has one (`cache_salt` of vLLM and SGLang). Used with token_ids: only prompts that were
 	// cached with the same salt match.
-	CacheSalt     string `protobuf:"bytes,102,opt,name=cache_salt,json=cacheSalt,proto3" json:"cache_salt,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	CacheSalt string `protobuf:"bytes,102,opt,name=cache_salt,json=cacheSalt,proto3" json:"cache_salt,omitempty"`
+	// Images and other media of the prompt, in any order. Used with token_ids, whose placeholder tokens are the same for
+	// all images. The answer is NO_HINT if an item is invalid, if there are more than 1,024, or if an item overlaps any
+	// but its neighbours.
+	Media []*Media `protobuf:"bytes,103,rep,name=media,proto3" json:"media,omitempty"`
+	// If true, the replicas of a PREFIX_MATCH have gpu_tokens.
+	CountGpuTokens bool `protobuf:"varint,104,opt,name=count_gpu_tokens,json=countGpuTokens,proto3" json:"count_gpu_tokens,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *LookupRouteRequest) Reset() {
@@ -627,6 +633,84 @@ func (x *LookupRouteRequest) GetCacheSalt() string {
 	return ""
 }
 
+func (x *LookupRouteRequest) GetMedia() []*Media {
+	if x != nil {
+		return x.Media
+	}
+	return nil
+}
+
+func (x *LookupRouteRequest) GetCountGpuTokens() bool {
+	if x != nil {
+		return x.CountGpuTokens
+	}
+	return false
+}
+
+// An image, a video or a sound in a prompt. vLLM's /render paths return these values in `features`.
+type Media struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The engine's identifier of the item, from `mm_hashes`: 1 to 256 bytes.
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// Position of its first placeholder token in token_ids, from `mm_placeholders`.
+	Offset uint32 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
+	// Number of its placeholder tokens: at least 1, and all within token_ids.
+	Length        uint32 `protobuf:"varint,3,opt,name=length,proto3" json:"length,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Media) Reset() {
+	*x = Media{}
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Media) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Media) ProtoMessage() {}
+
+func (x *Media) ProtoReflect() protoreflect.Message {
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Media.ProtoReflect.Descriptor instead.
+func (*Media) Descriptor() ([]byte, []int) {
+	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *Media) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *Media) GetOffset() uint32 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *Media) GetLength() uint32 {
+	if x != nil {
+		return x.Length
+	}
+	return 0
+}
+
 // A recommended replica.
 type ReplicaScore struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -640,14 +724,17 @@ type ReplicaScore struct {
 	// For TENANT_HOT it is the replica's cache hit rate.
 	EstimatedCacheHitProb float32 `protobuf:"fixed32,4,opt,name=estimated_cache_hit_prob,json=estimatedCacheHitProb,proto3" json:"estimated_cache_hit_prob,omitempty"`
 	// Coldest tier among the matched blocks, which is the one with the highest number.
-	Tier          CacheTier `protobuf:"varint,5,opt,name=tier,proto3,enum=inferencecache.v1alpha1.CacheTier" json:"tier,omitempty"`
+	Tier CacheTier `protobuf:"varint,5,opt,name=tier,proto3,enum=inferencecache.v1alpha1.CacheTier" json:"tier,omitempty"`
+	// Number of matched_tokens before the first block that is in a colder tier than T1. The engine has to load the rest.
+	// Set only for a PREFIX_MATCH of a request with count_gpu_tokens.
+	GpuTokens     *int32 `protobuf:"varint,101,opt,name=gpu_tokens,json=gpuTokens,proto3,oneof" json:"gpu_tokens,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReplicaScore) Reset() {
 	*x = ReplicaScore{}
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[4]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -659,7 +746,7 @@ func (x *ReplicaScore) String() string {
 func (*ReplicaScore) ProtoMessage() {}
 
 func (x *ReplicaScore) ProtoReflect() protoreflect.Message {
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[4]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -672,7 +759,7 @@ func (x *ReplicaScore) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaScore.ProtoReflect.Descriptor instead.
 func (*ReplicaScore) Descriptor() ([]byte, []int) {
-	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{4}
+	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ReplicaScore) GetReplicaId() string {
@@ -710,6 +797,13 @@ func (x *ReplicaScore) GetTier() CacheTier {
 	return CacheTier_CACHE_TIER_UNSPECIFIED
 }
 
+func (x *ReplicaScore) GetGpuTokens() int32 {
+	if x != nil && x.GpuTokens != nil {
+		return *x.GpuTokens
+	}
+	return 0
+}
+
 type LookupRouteResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Recommended replicas by descending score, and by replica_id for equal scores.
@@ -741,7 +835,7 @@ type LookupRouteResponse struct {
 
 func (x *LookupRouteResponse) Reset() {
 	*x = LookupRouteResponse{}
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[5]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -753,7 +847,7 @@ func (x *LookupRouteResponse) String() string {
 func (*LookupRouteResponse) ProtoMessage() {}
 
 func (x *LookupRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[5]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -766,7 +860,7 @@ func (x *LookupRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupRouteResponse.ProtoReflect.Descriptor instead.
 func (*LookupRouteResponse) Descriptor() ([]byte, []int) {
-	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{5}
+	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *LookupRouteResponse) GetReplicaScores() []*ReplicaScore {
@@ -828,7 +922,7 @@ type LookupPDRouteRequest struct {
 
 func (x *LookupPDRouteRequest) Reset() {
 	*x = LookupPDRouteRequest{}
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[6]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -840,7 +934,7 @@ func (x *LookupPDRouteRequest) String() string {
 func (*LookupPDRouteRequest) ProtoMessage() {}
 
 func (x *LookupPDRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[6]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -853,7 +947,7 @@ func (x *LookupPDRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupPDRouteRequest.ProtoReflect.Descriptor instead.
 func (*LookupPDRouteRequest) Descriptor() ([]byte, []int) {
-	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{6}
+	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *LookupPDRouteRequest) GetModelId() string {
@@ -944,7 +1038,7 @@ type LookupPDRouteResponse struct {
 
 func (x *LookupPDRouteResponse) Reset() {
 	*x = LookupPDRouteResponse{}
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[7]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -956,7 +1050,7 @@ func (x *LookupPDRouteResponse) String() string {
 func (*LookupPDRouteResponse) ProtoMessage() {}
 
 func (x *LookupPDRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[7]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -969,7 +1063,7 @@ func (x *LookupPDRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupPDRouteResponse.ProtoReflect.Descriptor instead.
 func (*LookupPDRouteResponse) Descriptor() ([]byte, []int) {
-	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{7}
+	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *LookupPDRouteResponse) GetPrefillReplicaId() string {
@@ -1072,7 +1166,7 @@ type PrefixEntry struct {
 
 func (x *PrefixEntry) Reset() {
 	*x = PrefixEntry{}
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[8]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1084,7 +1178,7 @@ func (x *PrefixEntry) String() string {
 func (*PrefixEntry) ProtoMessage() {}
 
 func (x *PrefixEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[8]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1097,7 +1191,7 @@ func (x *PrefixEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefixEntry.ProtoReflect.Descriptor instead.
 func (*PrefixEntry) Descriptor() ([]byte, []int) {
-	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{8}
+	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *PrefixEntry) GetPrefixHash() []byte {
@@ -1173,7 +1267,7 @@ type ReplicaStats struct {
 
 func (x *ReplicaStats) Reset() {
 	*x = ReplicaStats{}
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[9]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1185,7 +1279,7 @@ func (x *ReplicaStats) String() string {
 func (*ReplicaStats) ProtoMessage() {}
 
 func (x *ReplicaStats) ProtoReflect() protoreflect.Message {
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[9]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1198,7 +1292,7 @@ func (x *ReplicaStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaStats.ProtoReflect.Descriptor instead.
 func (*ReplicaStats) Descriptor() ([]byte, []int) {
-	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{9}
+	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ReplicaStats) GetReplicaId() string {
@@ -1305,7 +1399,7 @@ type CacheStateUpdate struct {
 
 func (x *CacheStateUpdate) Reset() {
 	*x = CacheStateUpdate{}
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[10]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1317,7 +1411,7 @@ func (x *CacheStateUpdate) String() string {
 func (*CacheStateUpdate) ProtoMessage() {}
 
 func (x *CacheStateUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[10]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1330,7 +1424,7 @@ func (x *CacheStateUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheStateUpdate.ProtoReflect.Descriptor instead.
 func (*CacheStateUpdate) Descriptor() ([]byte, []int) {
-	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{10}
+	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CacheStateUpdate) GetReplicaId() string {
@@ -1401,7 +1495,7 @@ type CacheSummary struct {
 
 func (x *CacheSummary) Reset() {
 	*x = CacheSummary{}
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[11]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1413,7 +1507,7 @@ func (x *CacheSummary) String() string {
 func (*CacheSummary) ProtoMessage() {}
 
 func (x *CacheSummary) ProtoReflect() protoreflect.Message {
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[11]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1426,7 +1520,7 @@ func (x *CacheSummary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheSummary.ProtoReflect.Descriptor instead.
 func (*CacheSummary) Descriptor() ([]byte, []int) {
-	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{11}
+	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CacheSummary) GetTotalPrefixes() int64 {
@@ -1455,7 +1549,7 @@ type GetCacheStateRequest struct {
 
 func (x *GetCacheStateRequest) Reset() {
 	*x = GetCacheStateRequest{}
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[12]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1467,7 +1561,7 @@ func (x *GetCacheStateRequest) String() string {
 func (*GetCacheStateRequest) ProtoMessage() {}
 
 func (x *GetCacheStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[12]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1480,7 +1574,7 @@ func (x *GetCacheStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCacheStateRequest.ProtoReflect.Descriptor instead.
 func (*GetCacheStateRequest) Descriptor() ([]byte, []int) {
-	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{12}
+	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *GetCacheStateRequest) GetModelId() string {
@@ -1511,7 +1605,7 @@ type GetCacheStateResponse struct {
 
 func (x *GetCacheStateResponse) Reset() {
 	*x = GetCacheStateResponse{}
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[13]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1523,7 +1617,7 @@ func (x *GetCacheStateResponse) String() string {
 func (*GetCacheStateResponse) ProtoMessage() {}
 
 func (x *GetCacheStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[13]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1536,7 +1630,7 @@ func (x *GetCacheStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCacheStateResponse.ProtoReflect.Descriptor instead.
 func (*GetCacheStateResponse) Descriptor() ([]byte, []int) {
-	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{13}
+	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *GetCacheStateResponse) GetReplicas() []*ReplicaStats {
@@ -1597,7 +1691,7 @@ type RegisteredReplica struct {
 
 func (x *RegisteredReplica) Reset() {
 	*x = RegisteredReplica{}
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[14]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1609,7 +1703,7 @@ func (x *RegisteredReplica) String() string {
 func (*RegisteredReplica) ProtoMessage() {}
 
 func (x *RegisteredReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[14]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1622,7 +1716,7 @@ func (x *RegisteredReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisteredReplica.ProtoReflect.Descriptor instead.
 func (*RegisteredReplica) Descriptor() ([]byte, []int) {
-	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{14}
+	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RegisteredReplica) GetReplicaId() string {
@@ -1764,7 +1858,7 @@ type CacheEvent struct {
 
 func (x *CacheEvent) Reset() {
 	*x = CacheEvent{}
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[15]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1776,7 +1870,7 @@ func (x *CacheEvent) String() string {
 func (*CacheEvent) ProtoMessage() {}
 
 func (x *CacheEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[15]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1789,7 +1883,7 @@ func (x *CacheEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheEvent.ProtoReflect.Descriptor instead.
 func (*CacheEvent) Descriptor() ([]byte, []int) {
-	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{15}
+	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *CacheEvent) GetType() CacheEvent_Type {
@@ -1919,7 +2013,7 @@ type StreamEventsRequest struct {
 
 func (x *StreamEventsRequest) Reset() {
 	*x = StreamEventsRequest{}
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[16]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1931,7 +2025,7 @@ func (x *StreamEventsRequest) String() string {
 func (*StreamEventsRequest) ProtoMessage() {}
 
 func (x *StreamEventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[16]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1944,7 +2038,7 @@ func (x *StreamEventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamEventsRequest.ProtoReflect.Descriptor instead.
 func (*StreamEventsRequest) Descriptor() ([]byte, []int) {
-	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{16}
+	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *StreamEventsRequest) GetModelId() string {
@@ -2008,7 +2102,7 @@ type StreamMetricsRequest struct {
 
 func (x *StreamMetricsRequest) Reset() {
 	*x = StreamMetricsRequest{}
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[17]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2020,7 +2114,7 @@ func (x *StreamMetricsRequest) String() string {
 func (*StreamMetricsRequest) ProtoMessage() {}
 
 func (x *StreamMetricsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[17]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2033,7 +2127,7 @@ func (x *StreamMetricsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamMetricsRequest.ProtoReflect.Descriptor instead.
 func (*StreamMetricsRequest) Descriptor() ([]byte, []int) {
-	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{17}
+	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *StreamMetricsRequest) GetNames() []string {
@@ -2068,7 +2162,7 @@ type Metric struct {
 
 func (x *Metric) Reset() {
 	*x = Metric{}
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[18]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2080,7 +2174,7 @@ func (x *Metric) String() string {
 func (*Metric) ProtoMessage() {}
 
 func (x *Metric) ProtoReflect() protoreflect.Message {
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[18]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2093,7 +2187,7 @@ func (x *Metric) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Metric.ProtoReflect.Descriptor instead.
 func (*Metric) Descriptor() ([]byte, []int) {
-	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{18}
+	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Metric) GetName() string {
@@ -2147,7 +2241,7 @@ type Ack struct {
 
 func (x *Ack) Reset() {
 	*x = Ack{}
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[19]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2159,7 +2253,7 @@ func (x *Ack) String() string {
 func (*Ack) ProtoMessage() {}
 
 func (x *Ack) ProtoReflect() protoreflect.Message {
-	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[19]
+	mi := &file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2172,7 +2266,7 @@ func (x *Ack) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ack.ProtoReflect.Descriptor instead.
 func (*Ack) Descriptor() ([]byte, []int) {
-	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{19}
+	return file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Ack) GetAccepted() bool {
@@ -2218,7 +2312,7 @@ const file_inferencecache_v1alpha1_inferencecache_proto_rawDesc = "" +
 	"\x05error\x18e \x01(\tR\x05error\"5\n" +
 	"\x03SLO\x12\x17\n" +
 	"\attft_ms\x18\x01 \x01(\x05R\x06ttftMs\x12\x15\n" +
-	"\x06tbt_ms\x18\x02 \x01(\x05R\x05tbtMs\"\xdc\x03\n" +
+	"\x06tbt_ms\x18\x02 \x01(\x05R\x05tbtMs\"\xbc\x04\n" +
 	"\x12LookupRouteRequest\x12\x19\n" +
 	"\bmodel_id\x18\x01 \x01(\tR\amodelId\x12\x1b\n" +
 	"\ttenant_id\x18\x02 \x01(\tR\btenantId\x12\x1f\n" +
@@ -2238,14 +2332,23 @@ const file_inferencecache_v1alpha1_inferencecache_proto_rawDesc = "" +
 	"adapter_id\x18\v \x01(\tR\tadapterId\x12!\n" +
 	"\fmax_replicas\x18e \x01(\rR\vmaxReplicas\x12\x1d\n" +
 	"\n" +
-	"cache_salt\x18f \x01(\tR\tcacheSalt\"\xdb\x01\n" +
+	"cache_salt\x18f \x01(\tR\tcacheSalt\x124\n" +
+	"\x05media\x18g \x03(\v2\x1e.inferencecache.v1alpha1.MediaR\x05media\x12(\n" +
+	"\x10count_gpu_tokens\x18h \x01(\bR\x0ecountGpuTokens\"G\n" +
+	"\x05Media\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
+	"\x06offset\x18\x02 \x01(\rR\x06offset\x12\x16\n" +
+	"\x06length\x18\x03 \x01(\rR\x06length\"\x8e\x02\n" +
 	"\fReplicaScore\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\tR\treplicaId\x12\x14\n" +
 	"\x05score\x18\x02 \x01(\x02R\x05score\x12%\n" +
 	"\x0ematched_tokens\x18\x03 \x01(\x05R\rmatchedTokens\x127\n" +
 	"\x18estimated_cache_hit_prob\x18\x04 \x01(\x02R\x15estimatedCacheHitProb\x126\n" +
-	"\x04tier\x18\x05 \x01(\x0e2\".inferencecache.v1alpha1.CacheTierR\x04tier\"\xec\x01\n" +
+	"\x04tier\x18\x05 \x01(\x0e2\".inferencecache.v1alpha1.CacheTierR\x04tier\x12\"\n" +
+	"\n" +
+	"gpu_tokens\x18e \x01(\x05H\x00R\tgpuTokens\x88\x01\x01B\r\n" +
+	"\v_gpu_tokens\"\xec\x01\n" +
 	"\x13LookupRouteResponse\x12L\n" +
 	"\x0ereplica_scores\x18\x01 \x03(\v2%.inferencecache.v1alpha1.ReplicaScoreR\rreplicaScores\x12\x1f\n" +
 	"\vreason_code\x18\x02 \x01(\tR\n" +
@@ -2442,7 +2545,7 @@ func file_inferencecache_v1alpha1_inferencecache_proto_rawDescGZIP() []byte {
 }
 
 var file_inferencecache_v1alpha1_inferencecache_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_inferencecache_v1alpha1_inferencecache_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_inferencecache_v1alpha1_inferencecache_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_inferencecache_v1alpha1_inferencecache_proto_goTypes = []any{
 	(CacheTier)(0),                 // 0: inferencecache.v1alpha1.CacheTier
 	(RegisteredReplica_Role)(0),    // 1: inferencecache.v1alpha1.RegisteredReplica.Role
@@ -2452,64 +2555,66 @@ var file_inferencecache_v1alpha1_inferencecache_proto_goTypes = []any{
 	(*RenderTemplateResponse)(nil), // 5: inferencecache.v1alpha1.RenderTemplateResponse
 	(*SLO)(nil),                    // 6: inferencecache.v1alpha1.SLO
 	(*LookupRouteRequest)(nil),     // 7: inferencecache.v1alpha1.LookupRouteRequest
-	(*ReplicaScore)(nil),           // 8: inferencecache.v1alpha1.ReplicaScore
-	(*LookupRouteResponse)(nil),    // 9: inferencecache.v1alpha1.LookupRouteResponse
-	(*LookupPDRouteRequest)(nil),   // 10: inferencecache.v1alpha1.LookupPDRouteRequest
-	(*LookupPDRouteResponse)(nil),  // 11: inferencecache.v1alpha1.LookupPDRouteResponse
-	(*PrefixEntry)(nil),            // 12: inferencecache.v1alpha1.PrefixEntry
-	(*ReplicaStats)(nil),           // 13: inferencecache.v1alpha1.ReplicaStats
-	(*CacheStateUpdate)(nil),       // 14: inferencecache.v1alpha1.CacheStateUpdate
-	(*CacheSummary)(nil),           // 15: inferencecache.v1alpha1.CacheSummary
-	(*GetCacheStateRequest)(nil),   // 16: inferencecache.v1alpha1.GetCacheStateRequest
-	(*GetCacheStateResponse)(nil),  // 17: inferencecache.v1alpha1.GetCacheStateResponse
-	(*RegisteredReplica)(nil),      // 18: inferencecache.v1alpha1.RegisteredReplica
-	(*CacheEvent)(nil),             // 19: inferencecache.v1alpha1.CacheEvent
-	(*StreamEventsRequest)(nil),    // 20: inferencecache.v1alpha1.StreamEventsRequest
-	(*StreamMetricsRequest)(nil),   // 21: inferencecache.v1alpha1.StreamMetricsRequest
-	(*Metric)(nil),                 // 22: inferencecache.v1alpha1.Metric
-	(*Ack)(nil),                    // 23: inferencecache.v1alpha1.Ack
-	nil,                            // 24: inferencecache.v1alpha1.RenderTemplateRequest.VariablesEntry
-	nil,                            // 25: inferencecache.v1alpha1.LookupPDRouteResponse.HeadersEntry
-	nil,                            // 26: inferencecache.v1alpha1.Metric.LabelsEntry
+	(*Media)(nil),                  // 8: inferencecache.v1alpha1.Media
+	(*ReplicaScore)(nil),           // 9: inferencecache.v1alpha1.ReplicaScore
+	(*LookupRouteResponse)(nil),    // 10: inferencecache.v1alpha1.LookupRouteResponse
+	(*LookupPDRouteRequest)(nil),   // 11: inferencecache.v1alpha1.LookupPDRouteRequest
+	(*LookupPDRouteResponse)(nil),  // 12: inferencecache.v1alpha1.LookupPDRouteResponse
+	(*PrefixEntry)(nil),            // 13: inferencecache.v1alpha1.PrefixEntry
+	(*ReplicaStats)(nil),           // 14: inferencecache.v1alpha1.ReplicaStats
+	(*CacheStateUpdate)(nil),       // 15: inferencecache.v1alpha1.CacheStateUpdate
+	(*CacheSummary)(nil),           // 16: inferencecache.v1alpha1.CacheSummary
+	(*GetCacheStateRequest)(nil),   // 17: inferencecache.v1alpha1.GetCacheStateRequest
+	(*GetCacheStateResponse)(nil),  // 18: inferencecache.v1alpha1.GetCacheStateResponse
+	(*RegisteredReplica)(nil),      // 19: inferencecache.v1alpha1.RegisteredReplica
+	(*CacheEvent)(nil),             // 20: inferencecache.v1alpha1.CacheEvent
+	(*StreamEventsRequest)(nil),    // 21: inferencecache.v1alpha1.StreamEventsRequest
+	(*StreamMetricsRequest)(nil),   // 22: inferencecache.v1alpha1.StreamMetricsRequest
+	(*Metric)(nil),                 // 23: inferencecache.v1alpha1.Metric
+	(*Ack)(nil),                    // 24: inferencecache.v1alpha1.Ack
+	nil,                            // 25: inferencecache.v1alpha1.RenderTemplateRequest.VariablesEntry
+	nil,                            // 26: inferencecache.v1alpha1.LookupPDRouteResponse.HeadersEntry
+	nil,                            // 27: inferencecache.v1alpha1.Metric.LabelsEntry
 }
 var file_inferencecache_v1alpha1_inferencecache_proto_depIdxs = []int32{
-	24, // 0: inferencecache.v1alpha1.RenderTemplateRequest.variables:type_name -> inferencecache.v1alpha1.RenderTemplateRequest.VariablesEntry
+	25, // 0: inferencecache.v1alpha1.RenderTemplateRequest.variables:type_name -> inferencecache.v1alpha1.RenderTemplateRequest.VariablesEntry
 	6,  // 1: inferencecache.v1alpha1.LookupRouteRequest.slo:type_name -> inferencecache.v1alpha1.SLO
-	0,  // 2: inferencecache.v1alpha1.ReplicaScore.tier:type_name -> inferencecache.v1alpha1.CacheTier
-	8,  // 3: inferencecache.v1alpha1.LookupRouteResponse.replica_scores:type_name -> inferencecache.v1alpha1.ReplicaScore
-	25, // 4: inferencecache.v1alpha1.LookupPDRouteResponse.headers:type_name -> inferencecache.v1alpha1.LookupPDRouteResponse.HeadersEntry
-	0,  // 5: inferencecache.v1alpha1.PrefixEntry.tier:type_name -> inferencecache.v1alpha1.CacheTier
-	12, // 6: inferencecache.v1alpha1.CacheStateUpdate.prefixes:type_name -> inferencecache.v1alpha1.PrefixEntry
-	13, // 7: inferencecache.v1alpha1.CacheStateUpdate.stats:type_name -> inferencecache.v1alpha1.ReplicaStats
-	13, // 8: inferencecache.v1alpha1.GetCacheStateResponse.replicas:type_name -> inferencecache.v1alpha1.ReplicaStats
-	15, // 9: inferencecache.v1alpha1.GetCacheStateResponse.summary:type_name -> inferencecache.v1alpha1.CacheSummary
-	18, // 10: inferencecache.v1alpha1.GetCacheStateResponse.registered_replicas:type_name -> inferencecache.v1alpha1.RegisteredReplica
-	1,  // 11: inferencecache.v1alpha1.RegisteredReplica.role:type_name -> inferencecache.v1alpha1.RegisteredReplica.Role
-	2,  // 12: inferencecache.v1alpha1.RegisteredReplica.state:type_name -> inferencecache.v1alpha1.RegisteredReplica.State
-	3,  // 13: inferencecache.v1alpha1.CacheEvent.type:type_name -> inferencecache.v1alpha1.CacheEvent.Type
-	3,  // 14: inferencecache.v1alpha1.StreamEventsRequest.types:type_name -> inferencecache.v1alpha1.CacheEvent.Type
-	26, // 15: inferencecache.v1alpha1.Metric.labels:type_name -> inferencecache.v1alpha1.Metric.LabelsEntry
-	4,  // 16: inferencecache.v1alpha1.InferenceCache.RenderTemplate:input_type -> inferencecache.v1alpha1.RenderTemplateRequest
-	7,  // 17: inferencecache.v1alpha1.InferenceCache.LookupRoute:input_type -> inferencecache.v1alpha1.LookupRouteRequest
-	10, // 18: inferencecache.v1alpha1.InferenceCache.LookupPDRoute:input_type -> inferencecache.v1alpha1.LookupPDRouteRequest
-	16, // 19: inferencecache.v1alpha1.InferenceCache.GetCacheState:input_type -> inferencecache.v1alpha1.GetCacheStateRequest
-	14, // 20: inferencecache.v1alpha1.InferenceCache.ReportCacheState:input_type -> inferencecache.v1alpha1.CacheStateUpdate
-	19, // 21: inferencecache.v1alpha1.InferenceCache.PublishEvent:input_type -> inferencecache.v1alpha1.CacheEvent
-	20, // 22: inferencecache.v1alpha1.InferenceCache.StreamCacheEvents:input_type -> inferencecache.v1alpha1.StreamEventsRequest
-	21, // 23: inferencecache.v1alpha1.InferenceCache.StreamMetrics:input_type -> inferencecache.v1alpha1.StreamMetricsRequest
-	5,  // 24: inferencecache.v1alpha1.InferenceCache.RenderTemplate:output_type -> inferencecache.v1alpha1.RenderTemplateResponse
-	9,  // 25: inferencecache.v1alpha1.InferenceCache.LookupRoute:output_type -> inferencecache.v1alpha1.LookupRouteResponse
-	11, // 26: inferencecache.v1alpha1.InferenceCache.LookupPDRoute:output_type -> inferencecache.v1alpha1.LookupPDRouteResponse
-	17, // 27: inferencecache.v1alpha1.InferenceCache.GetCacheState:output_type -> inferencecache.v1alpha1.GetCacheStateResponse
-	23, // 28: inferencecache.v1alpha1.InferenceCache.ReportCacheState:output_type -> inferencecache.v1alpha1.Ack
-	23, // 29: inferencecache.v1alpha1.InferenceCache.PublishEvent:output_type -> inferencecache.v1alpha1.Ack
-	19, // 30: inferencecache.v1alpha1.InferenceCache.StreamCacheEvents:output_type -> inferencecache.v1alpha1.CacheEvent
-	22, // 31: inferencecache.v1alpha1.InferenceCache.StreamMetrics:output_type -> inferencecache.v1alpha1.Metric
-	24, // [24:32] is the sub-list for method output_type
-	16, // [16:24] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	8,  // 2: inferencecache.v1alpha1.LookupRouteRequest.media:type_name -> inferencecache.v1alpha1.Media
+	0,  // 3: inferencecache.v1alpha1.ReplicaScore.tier:type_name -> inferencecache.v1alpha1.CacheTier
+	9,  // 4: inferencecache.v1alpha1.LookupRouteResponse.replica_scores:type_name -> inferencecache.v1alpha1.ReplicaScore
+	26, // 5: inferencecache.v1alpha1.LookupPDRouteResponse.headers:type_name -> inferencecache.v1alpha1.LookupPDRouteResponse.HeadersEntry
+	0,  // 6: inferencecache.v1alpha1.PrefixEntry.tier:type_name -> inferencecache.v1alpha1.CacheTier
+	13, // 7: inferencecache.v1alpha1.CacheStateUpdate.prefixes:type_name -> inferencecache.v1alpha1.PrefixEntry
+	14, // 8: inferencecache.v1alpha1.CacheStateUpdate.stats:type_name -> inferencecache.v1alpha1.ReplicaStats
+	14, // 9: inferencecache.v1alpha1.GetCacheStateResponse.replicas:type_name -> inferencecache.v1alpha1.ReplicaStats
+	16, // 10: inferencecache.v1alpha1.GetCacheStateResponse.summary:type_name -> inferencecache.v1alpha1.CacheSummary
+	19, // 11: inferencecache.v1alpha1.GetCacheStateResponse.registered_replicas:type_name -> inferencecache.v1alpha1.RegisteredReplica
+	1,  // 12: inferencecache.v1alpha1.RegisteredReplica.role:type_name -> inferencecache.v1alpha1.RegisteredReplica.Role
+	2,  // 13: inferencecache.v1alpha1.RegisteredReplica.state:type_name -> inferencecache.v1alpha1.RegisteredReplica.State
+	3,  // 14: inferencecache.v1alpha1.CacheEvent.type:type_name -> inferencecache.v1alpha1.CacheEvent.Type
+	3,  // 15: inferencecache.v1alpha1.StreamEventsRequest.types:type_name -> inferencecache.v1alpha1.CacheEvent.Type
+	27, // 16: inferencecache.v1alpha1.Metric.labels:type_name -> inferencecache.v1alpha1.Metric.LabelsEntry
+	4,  // 17: inferencecache.v1alpha1.InferenceCache.RenderTemplate:input_type -> inferencecache.v1alpha1.RenderTemplateRequest
+	7,  // 18: inferencecache.v1alpha1.InferenceCache.LookupRoute:input_type -> inferencecache.v1alpha1.LookupRouteRequest
+	11, // 19: inferencecache.v1alpha1.InferenceCache.LookupPDRoute:input_type -> inferencecache.v1alpha1.LookupPDRouteRequest
+	17, // 20: inferencecache.v1alpha1.InferenceCache.GetCacheState:input_type -> inferencecache.v1alpha1.GetCacheStateRequest
+	15, // 21: inferencecache.v1alpha1.InferenceCache.ReportCacheState:input_type -> inferencecache.v1alpha1.CacheStateUpdate
+	20, // 22: inferencecache.v1alpha1.InferenceCache.PublishEvent:input_type -> inferencecache.v1alpha1.CacheEvent
+	21, // 23: inferencecache.v1alpha1.InferenceCache.StreamCacheEvents:input_type -> inferencecache.v1alpha1.StreamEventsRequest
+	22, // 24: inferencecache.v1alpha1.InferenceCache.StreamMetrics:input_type -> inferencecache.v1alpha1.StreamMetricsRequest
+	5,  // 25: inferencecache.v1alpha1.InferenceCache.RenderTemplate:output_type -> inferencecache.v1alpha1.RenderTemplateResponse
+	10, // 26: inferencecache.v1alpha1.InferenceCache.LookupRoute:output_type -> inferencecache.v1alpha1.LookupRouteResponse
+	12, // 27: inferencecache.v1alpha1.InferenceCache.LookupPDRoute:output_type -> inferencecache.v1alpha1.LookupPDRouteResponse
+	18, // 28: inferencecache.v1alpha1.InferenceCache.GetCacheState:output_type -> inferencecache.v1alpha1.GetCacheStateResponse
+	24, // 29: inferencecache.v1alpha1.InferenceCache.ReportCacheState:output_type -> inferencecache.v1alpha1.Ack
+	24, // 30: inferencecache.v1alpha1.InferenceCache.PublishEvent:output_type -> inferencecache.v1alpha1.Ack
+	20, // 31: inferencecache.v1alpha1.InferenceCache.StreamCacheEvents:output_type -> inferencecache.v1alpha1.CacheEvent
+	23, // 32: inferencecache.v1alpha1.InferenceCache.StreamMetrics:output_type -> inferencecache.v1alpha1.Metric
+	25, // [25:33] is the sub-list for method output_type
+	17, // [17:25] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_inferencecache_v1alpha1_inferencecache_proto_init() }
@@ -2517,14 +2622,15 @@ func file_inferencecache_v1alpha1_inferencecache_proto_init() {
 	if File_inferencecache_v1alpha1_inferencecache_proto != nil {
 		return
 	}
-	file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[9].OneofWrappers = []any{}
+	file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[5].OneofWrappers = []any{}
+	file_inferencecache_v1alpha1_inferencecache_proto_msgTypes[10].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_inferencecache_v1alpha1_inferencecache_proto_rawDesc), len(file_inferencecache_v1alpha1_inferencecache_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   23,
+			NumMessages:   24,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1,13 +1,11 @@
 //! The response of vLLM's `/render` paths.
 
+use prefixd_fingerprint::{MAX_MEDIA, Media, can_hash};
 use prefixd_net::bounded_json::{FirstElements, SmallMap};
 use serde::Deserialize;
 
-/// Maximum number of media items in a sequence, and of media types.
-const MAX_MEDIA: usize = 1_024;
+/// Maximum number of media types.
 const MAX_MODALITIES: usize = 8;
-/// Longest identifier of an image. It is hashed for each block that the image overlaps.
-const MAX_MEDIA_ID_BYTES: usize = 256;
 
 /// Lists by modality. The element beyond the limit shows that a list is too long.
 type ByModality<T> = SmallMap<FirstElements<T, { MAX_MEDIA + 1 }>, MAX_MODALITIES>;
@@ -32,17 +30,6 @@ struct Placeholder {
     length: usize,
 }
 
-/// Placeholder tokens of an image.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Media {
-    /// The engine's identifier of the image.
-    pub id: String,
-    /// Position of the first token.
-    pub offset: usize,
-    /// Number of tokens.
-    pub length: usize,
-}
-
 impl Rendered {
     /// Returns the token ids and the media; `None` if there are no ids, or the media exceed a limit.
     pub fn into_parts(self) -> Option<(Vec<u32>, Vec<Media>)> {
@@ -55,15 +42,9 @@ impl Rendered {
             }
         }
         media.sort_by_key(|media| media.offset);
-        let has_long_id = media.iter().any(|media| media.id.len() > MAX_MEDIA_ID_BYTES);
-        if self.token_ids.is_empty() || media.len() > MAX_MEDIA || has_long_id || !only_neighbours_overlap(&media) {
+        if self.token_ids.is_empty() || !can_hash(&media) {
             return None;
         }
         Some((self.token_ids, media))
     }
-}
-
-/// A video may share tokens with its sound. Further overlaps would multiply the cost of hashing each block.
-fn only_neighbours_overlap(media: &[Media]) -> bool {
-    media.windows(3).all(|three| three[0].offset.saturating_add(three[0].length) <= three[2].offset)
 }

@@ -51,6 +51,8 @@ impl Reader {
             block_token_counts: &self.counts[..hashes.len()],
             token_ids: &[],
             cache_salt: "",
+            media: &[],
+            count_gpu_tokens: false,
             prompt: Prompt::Absent,
             ttft_ms: 0,
         };

@@ -45,8 +45,7 @@ pub fn chain(tokens: &[u32], block_size: usize) -> impl Iterator<Item = u64> + '
 
 /// Same as [`chain`], but continues the chain whose last prefix hash is `parent`, if there is one.
 pub fn chain_from(parent: Option<u64>, tokens: &[u32], block_size: usize) -> impl Iterator<Item = u64> + '_ {
-    let tokens = if block_size == 0 { &[] } else { tokens };
-    chain_of_contents(parent, tokens.chunks_exact(block_size.max(1)).map(content_hash))
+    prompt_chain(parent, tokens, &[], block_size)
 }
 
 /// Prefix hashes of blocks with these content hashes, after the block whose prefix hash is `parent`.
@@ -68,6 +67,50 @@ pub fn positions_of(chain: &[u64], content: u64) -> Vec<usize> {
 /// it once for each image, in their order.
 pub fn with_media(content: u64, id: &str, offset: i64) -> u64 {
     chained(content, xxh3_64_with_seed(id.as_bytes(), offset.cast_unsigned()))
+}
+
+/// Maximum number of media items in a prompt.
+pub const MAX_MEDIA: usize = 1_024;
+/// Longest identifier of an image. It is hashed for each block that the image overlaps.
+const MAX_MEDIA_ID_BYTES: usize = 256;
+
+/// Placeholder tokens of an image or the like.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Media {
+    /// The engine's identifier of the image.
+    pub id: String,
+    /// Position of the first token.
+    pub offset: usize,
+    /// Number of tokens.
+    pub length: usize,
+}
+
+impl Media {
+    /// Position after the last token.
+    pub fn end(&self) -> usize {
+        self.offset.saturating_add(self.length)
+    }
+}
+
+/// True if media, sorted by offset, are within the limits of [`prompt_chain`]. A video may share tokens with its sound.
+/// Further overlaps would multiply the cost of hashing each block.
+pub fn can_hash(media: &[Media]) -> bool {
+    media.len() <= MAX_MEDIA
+        && media.iter().all(|item| (1..=MAX_MEDIA_ID_BYTES).contains(&item.id.len()))
+        && media.windows(3).all(|three| three[0].end() <= three[2].offset)
+}
+
+/// Same as [`chain_from`], for a whole prompt with its media, which are sorted by offset.
+pub fn prompt_chain(root: Option<u64>, tokens: &[u32], mut media: &[Media], size: usize) -> impl Iterator<Item = u64> {
+    let tokens = if size == 0 { &[] } else { tokens };
+    let contents = tokens.chunks_exact(size.max(1)).enumerate().map(move |(number, block)| {
+        let start = number * size;
+        media = &media[media.iter().take_while(|item| item.end() <= start).count()..];
+        let overlapping = media.iter().take_while(|item| item.offset < start + size).filter(|item| item.end() > start);
+        overlapping
+            .fold(content_hash(block), |hash, item| with_media(hash, &item.id, item.offset as i64 - start as i64))
+    });
+    chain_of_contents(root, contents)
 }
 
 /// Hash that a replica of a hybrid model holds, for each adapter. Chains then match it only up to a [`resume_point`].

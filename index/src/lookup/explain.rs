@@ -10,7 +10,7 @@ use crate::lookup::explanation::{Explanation, InputKind, LookupInput, ReplicaDep
 use crate::lookup::match_rule::of_slot;
 use crate::lookup::reason::Gate;
 use crate::lookup::request::{LookupAnswer, LookupRequest};
-use crate::lookup::resolve::{KeySource, LookupKeys, chain_tokens, computed_chain_tokens, key_source, salt_root};
+use crate::lookup::resolve::{KeySource, LookupKeys, chain_tokens, computed_chain_tokens, key_source};
 use crate::lookup::scope_cache::resolve_names;
 use crate::lookup::scoring::{self, Freshness};
 use crate::lookup::scratch::LookupScratch;
@@ -159,10 +159,10 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let LookupKeys::ComputedChain { .. } = query.resolved.keys else { return None };
         let probe = query.partition?.probe;
         let KeySource::Tokens(tokens) = key_source(self.request, rules) else { return None };
-        let root = salt_root(self.request);
+        let root = self.request.salt_root();
         let mut found = Vec::new();
         for size in 1..=tokens.len().min(MAX_BLOCK_TOKENS) {
-            let Some(hash) = fingerprint::chain_from(root, tokens, size).next() else { continue };
+            let Some(hash) = fingerprint::prompt_chain(root, tokens, self.request.media, size).next() else { continue };
             probe.exact(&self.tables.store, &fingerprint::to_bytes(hash), &mut found);
             if !found.is_empty() {
                 return u32::try_from(size).ok();

@@ -15,7 +15,7 @@ use crate::store::work_limit::WorkLimit;
 use std::sync::Arc;
 
 /// T1, the engine's own cache. Colder tiers have higher numbers.
-const WARMEST_TIER: i32 = 1;
+pub(crate) const WARMEST_TIER: i32 = 1;
 /// The tiers below the engine's own cache: T2 and T3.
 const COLD_TIERS: [i32; 2] = [2, 3];
 
@@ -74,7 +74,7 @@ pub(crate) fn is_demotion(tables: &Tables, update: &Update, now_us: u64, scratch
                 prefix_hash,
                 ..LookupRequest::default()
             };
-            let held = find(tables, &request, now_us, scratch, |holders| holders.get(&update.replica));
+            let held = find(tables, &request, None, now_us, scratch, |holders| holders.get(&update.replica));
             let is_in_warmer_tier = held.is_some_and(|held| (WARMEST_TIER..group.tier).contains(&held.tier));
             if !is_in_warmer_tier {
                 return false;
@@ -85,10 +85,11 @@ pub(crate) fn is_demotion(tables: &Tables, update: &Update, now_us: u64, scratch
 }
 
 /// Calls `on_result` with the replicas that hold the first blocks of the request's chain. A request without a chain is
-/// matched by its `prefix_hash`.
+/// matched by its `prefix_hash`. Blocks in a colder tier than `coldest_tier` count as missing.
 pub(crate) fn find<B: AsRef<[u8]>, R>(
     tables: &Tables,
     request: &LookupRequest<'_, B>,
+    coldest_tier: Option<i32>,
     now_us: u64,
     scratch: &mut LookupScratch,
     on_result: impl FnOnce(Holders<'_>) -> R,
@@ -104,8 +105,9 @@ pub(crate) fn find<B: AsRef<[u8]>, R>(
     }
     let Some(names) = scope_cache.find(tables, request) else { return on_result(no_holders) };
     let Some(partition) = &names.partition else { return on_result(no_holders) };
-    let freshness = Freshness::new(now_us, tables.settings.load().ttl_us(request.tenant));
-    let probe = ChainProbe { domain: names.domain.id, partition: partition.id, oldest_us: freshness.oldest_us() };
+    let oldest_us = Freshness::new(now_us, tables.settings.load().ttl_us(request.tenant)).oldest_us();
+    let max_coldness = coldest_tier.map_or(ChainProbe::ALL_TIERS, span::coldness);
+    let probe = ChainProbe { domain: names.domain.id, partition: partition.id, oldest_us, max_coldness };
     probe.prefetch(&tables.store, first_hash);
     // Pin before loading the replica slots: then none of them is reused for another replica meanwhile.
     let _pin = tables.store.readers.pin(*reader_slot_hint);

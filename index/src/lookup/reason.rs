@@ -52,6 +52,8 @@ pub enum Gate {
     ChainMatchingOff,
     /// The request has only text or too many token ids.
     Untokenized,
+    /// The media exceed a limit, or lie outside the tokens.
+    InvalidMedia,
     /// The tokens don't fill a block.
     NoFullBlock,
     /// The request has no tenant.

@@ -1,6 +1,7 @@
 //! Lookup requests and answers as plain values. The gRPC and HTTP services convert them from and to the wire format.
 
 use crate::command::EntryAccesses;
+use crate::fingerprint::{self, Media};
 use crate::lookup::reason::{Gate, Reason};
 use std::sync::Arc;
 
@@ -30,10 +31,26 @@ pub struct LookupRequest<'a, B> {
     pub token_ids: &'a [u32],
     /// Cache salt of the prompt that `token_ids` belong to; empty if it has none.
     pub cache_salt: &'a str,
+    /// Media among the tokens, sorted by offset.
+    pub media: &'a [Media],
+    /// True if the scores of a PREFIX_MATCH are to have `gpu_tokens`.
+    pub count_gpu_tokens: bool,
     /// Tokens of the prompt text.
     pub prompt: Prompt<'a>,
     /// Time-to-first-token objective in milliseconds; 0 if there is none.
     pub ttft_ms: i32,
+}
+
+impl<B> LookupRequest<'_, B> {
+    /// Start of the hash chain of the tokens, if they have a cache salt.
+    pub fn salt_root(&self) -> Option<u64> {
+        (!self.cache_salt.is_empty()).then(|| fingerprint::salt_root(self.cache_salt))
+    }
+
+    /// True if the media can be hashed, and each item covers some of `tokens`.
+    pub fn has_valid_media(&self, tokens: &[u32]) -> bool {
+        fingerprint::can_hash(self.media) && self.media.iter().all(|item| item.length > 0 && item.end() <= tokens.len())
+    }
 }
 
 impl<B> Default for LookupRequest<'_, B> {
@@ -49,6 +66,8 @@ impl<B> Default for LookupRequest<'_, B> {
             block_token_counts: &[],
             token_ids: &[],
             cache_salt: "",
+            media: &[],
+            count_gpu_tokens: false,
             prompt: Prompt::Absent,
             ttft_ms: 0,
         }

@@ -125,7 +125,8 @@ pub(crate) fn resolve<'a, B>(
             let keys = LookupKeys::Chain { hashes: request.block_hashes, counts };
             ResolvedKeys::new(keys, rules, || chain_tokens(counts))
         }
-        KeySource::Tokens(tokens) => resolve_tokens(tokens, salt_root(request), rules, block_size, hash_buffer)?,
+        KeySource::Tokens(tokens) if !request.has_valid_media(tokens) => return Err(Gate::InvalidMedia),
+        KeySource::Tokens(tokens) => resolve_tokens(tokens, request, rules, block_size, hash_buffer)?,
         KeySource::Untokenized => return Err(Gate::Untokenized),
         // Chain matching is disabled, and the request has nothing but a chain.
         KeySource::Nothing if has_chain_fields(request) => return Err(Gate::ChainMatchingOff),
@@ -151,16 +152,11 @@ pub(crate) fn computed_chain_tokens(blocks: usize, block_tokens: i32) -> i32 {
     i32::try_from(blocks).unwrap_or(i32::MAX).saturating_mul(block_tokens)
 }
 
-/// Start of the hash chain of the request's tokens, if they have a cache salt.
-pub(crate) fn salt_root<B>(request: &LookupRequest<'_, B>) -> Option<u64> {
-    (!request.cache_salt.is_empty()).then(|| fingerprint::salt_root(request.cache_salt))
-}
-
 /// Hashes the full blocks of `tokens`. Without chain matching, only the last hash is used.
 /// Fails if there is no full block. Too many tokens are refused like a text that is too long to tokenize.
 fn resolve_tokens<'a, B>(
     tokens: &[u32],
-    root: Option<u64>,
+    request: &LookupRequest<'_, B>,
     rules: &LookupRules,
     block_size: Option<u32>,
     hash_buffer: &'a mut Vec<[u8; 8]>,
@@ -171,8 +167,8 @@ fn resolve_tokens<'a, B>(
     // A missing or zero size must not make a lookup panic.
     let block_size = block_size.unwrap_or(1).max(1);
     hash_buffer.clear();
-    let hashes = fingerprint::chain_from(root, tokens, block_size as usize).map(fingerprint::to_bytes);
-    hash_buffer.extend(hashes);
+    let hashes = fingerprint::prompt_chain(request.salt_root(), tokens, request.media, block_size as usize);
+    hash_buffer.extend(hashes.map(fingerprint::to_bytes));
     let last = hash_buffer.last().ok_or(Gate::NoFullBlock)?;
     let block_tokens = i32::try_from(block_size).unwrap_or(i32::MAX);
     let covered_tokens = computed_chain_tokens(hash_buffer.len(), block_tokens);

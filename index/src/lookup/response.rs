@@ -2,6 +2,7 @@
 
 use crate::catalog::directory::ReplicaSlots;
 use crate::command::EntryAccesses;
+use crate::lookup::match_rule::of_slot;
 use crate::lookup::ranking::Ranking;
 use crate::lookup::reason::{Gate, Reason};
 use crate::lookup::request::{LookupAnswer, ReplicaScore};
@@ -17,6 +18,8 @@ pub(crate) struct RankedMatches<'i> {
     /// The slots with which the ranking was made, so its replica orders are valid indexes.
     pub(crate) slots: &'i ReplicaSlots,
     pub(crate) freshness: Freshness,
+    /// The matches among the blocks on GPUs, ascending by slot, if the request asks for them.
+    pub(crate) gpu_matches: Option<&'i [Match]>,
 }
 
 /// Element of [`RankedMatches`].
@@ -46,6 +49,9 @@ impl<'i> RankedMatches<'i> {
             matched_tokens: found.tokens,
             hit_prob: self.freshness.of_unexpired(found.seen_us),
             tier: reported_tier(found.coldness),
+            gpu_tokens: self
+                .gpu_matches
+                .map(|all| of_slot(all, found.slot).map_or(0, |gpu| gpu.tokens.min(found.tokens))),
         })
     }
 }
@@ -73,7 +79,7 @@ pub struct AnswerRef<'i> {
     pub(crate) scores: Scores<'i>,
 }
 
-/// Recommended replica of an [`AnswerRef`], with the fields of [`ReplicaScore`].
+/// Recommended replica of an [`AnswerRef`]. See also [`ReplicaScore`].
 #[derive(Copy, Clone, Debug, PartialEq)]
 pub struct ScoreRef<'i> {
     /// Replica id.
@@ -86,6 +92,8 @@ pub struct ScoreRef<'i> {
     pub hit_prob: f32,
     /// Coldest cache tier among the matched blocks.
     pub tier: i32,
+    /// Number of leading matched tokens that are on the GPU, if the request asks for it.
+    pub gpu_tokens: Option<i32>,
 }
 
 impl<'i> AnswerRef<'i> {
@@ -138,7 +146,7 @@ impl<'i> AnswerRef<'i> {
     /// Copies the answer.
     pub(crate) fn to_owned(&self) -> LookupAnswer {
         let mut scores = Vec::with_capacity(self.len());
-        for ScoreRef { replica, score, matched_tokens, hit_prob, tier } in self.scores() {
+        for ScoreRef { replica, score, matched_tokens, hit_prob, tier, .. } in self.scores() {
             scores.push(ReplicaScore { replica: Arc::clone(replica), score, matched_tokens, hit_prob, tier });
         }
         let Self { reason, gate, adapter_echo, ref accesses, .. } = *self;
@@ -148,7 +156,7 @@ impl<'i> AnswerRef<'i> {
 
 impl<'i> From<&'i ReplicaScore> for ScoreRef<'i> {
     fn from(owned: &'i ReplicaScore) -> Self {
-        let ReplicaScore { replica, score, matched_tokens, hit_prob, tier } = owned;
-        Self { replica, score: *score, matched_tokens: *matched_tokens, hit_prob: *hit_prob, tier: *tier }
+        let ReplicaScore { ref replica, score, matched_tokens, hit_prob, tier } = *owned;
+        Self { replica, score, matched_tokens, hit_prob, tier, gpu_tokens: None }
     }
 }

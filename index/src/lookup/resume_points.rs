@@ -14,7 +14,8 @@ use std::cmp::Reverse;
 /// stays sorted by slot.
 #[inline]
 pub(crate) fn shorten<B: AsRef<[u8]>>(probe: &ChainProbe, store: &SharedStore, hashes: &[B], matches: &mut Vec<Match>) {
-    if matches.is_empty() {
+    // A search of the warmer tiers measures a part of a match, which can end anywhere.
+    if matches.is_empty() || probe.max_coldness != ChainProbe::ALL_TIERS {
         return;
     }
     let mut hybrid = Vec::new();

@@ -16,6 +16,7 @@ use crate::delta::PackedHashes;
 use crate::limits::{MAX_ACCESSES, RESERVED_TENANT};
 use crate::lookup::block_size::LookupSizes;
 use crate::lookup::config::{LookupRules, RankConfig};
+use crate::lookup::matches::WARMEST_TIER;
 use crate::lookup::ranking::Ranking;
 use crate::lookup::reason::{Gate, Reason};
 use crate::lookup::request::{LookupRequest, ReplicaScore};
@@ -27,6 +28,7 @@ use crate::lookup::scratch::{LookupScratch, SHARED_READER_SLOT_HINT};
 use crate::lookup::weight_rule::WeightRule;
 use crate::lookup::{block_size, resume_points, scoring, thresholds};
 use crate::store::chain_lookup::{self, ChainProbe, Match};
+use crate::store::span;
 use std::cmp::Reverse;
 
 /// A match of a chain counts only if it has at least this many tokens.
@@ -172,7 +174,8 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let trace = Trace { query: &query, ranking };
         match result {
             SearchResult::PrefixMatch(freshness) => {
-                let ranked = RankedMatches { ranking, slots, freshness };
+                let gpu_matches = if self.request.count_gpu_tokens { self.gpu_matches(&query) } else { None };
+                let ranked = RankedMatches { ranking, slots, freshness, gpu_matches: gpu_matches.as_deref() };
                 on_result(&AnswerRef::prefix_match(ranked, self.accesses(&resolved.keys, ranked)), Some(&trace))
             }
             SearchResult::TenantHot(scores, gate) => {
@@ -226,10 +229,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             return self.without_match(query, names, Gate::UnknownAdapter);
         };
 
-        buffers.find_matches(self, probe, &resolved.keys, slots);
-        for &block_size in query.larger_sizes {
-            self.merge_matches_of_size(query, block_size, probe, buffers.ranking);
-        }
+        self.find_in_all_sizes(query, probe, buffers);
         if buffers.ranking.match_count() == 0 {
             let gate = thresholds::no_match_gate(&resolved.keys, &buffers.ranking.matches, slots);
             return self.without_match(query, names, gate);
@@ -245,6 +245,23 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             None => SearchResult::Refused(Gate::MinimumMatchedTokens),
             Some(best) if thresholds::meets_routing_floor(rules, best) => SearchResult::PrefixMatch(*freshness),
             Some(_) => SearchResult::Refused(Gate::RoutingFloor),
+        }
+    }
+
+    /// Repeats the search with only the blocks that are on a GPU. The matches are ascending by slot.
+    #[cold]
+    fn gpu_matches(&self, query: &Query<'_, '_, B>) -> Option<Vec<Match>> {
+        let probe = ChainProbe { max_coldness: span::coldness(WARMEST_TIER), ..query.partition?.probe };
+        let mut ranking = Ranking::default();
+        self.find_in_all_sizes(query, &probe, &mut Buffers { ranking: &mut ranking, token_sums: &mut Vec::new() });
+        Some(ranking.matches)
+    }
+
+    #[inline]
+    fn find_in_all_sizes(&self, query: &Query<'_, '_, B>, probe: &ChainProbe, buffers: &mut Buffers<'_>) {
+        buffers.find_matches(self, probe, &query.resolved.keys, query.slots);
+        for &block_size in query.larger_sizes {
+            self.merge_matches_of_size(query, block_size, probe, buffers.ranking);
         }
     }
 
@@ -296,7 +313,12 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let partition = names.partition.as_ref()?;
         let ttl_us = self.settings.ttl_us(self.request.tenant);
         let freshness = Freshness::new(self.now_us, ttl_us);
-        let probe = ChainProbe { domain: names.domain.id, partition: partition.id, oldest_us: freshness.oldest_us() };
+        let probe = ChainProbe {
+            domain: names.domain.id,
+            partition: partition.id,
+            oldest_us: freshness.oldest_us(),
+            max_coldness: ChainProbe::ALL_TIERS,
+        };
         Some(PartitionProbe { probe, freshness })
     }
 

@@ -109,14 +109,16 @@ impl View {
 
     /// Calls `on_result` with the replicas that hold the first blocks of the request's chain. A request without a chain
     /// is matched by its `prefix_hash`. The caller chooses a replica, so there are no thresholds, scores or order.
+    /// Blocks in a colder tier than `coldest_tier` count as missing.
     pub fn matches<B: AsRef<[u8]>, R>(
         &self,
         request: &LookupRequest<'_, B>,
+        coldest_tier: Option<i32>,
         now_us: u64,
         scratch: &mut LookupScratch,
         on_result: impl FnOnce(Holders<'_>) -> R,
     ) -> R {
-        matches::find(&self.tables, request, now_us, scratch, on_result)
+        matches::find(&self.tables, request, coldest_tier, now_us, scratch, on_result)
     }
 
     /// True if an update only moves entries that the replica holds to a colder tier. Makes one lookup for each entry.

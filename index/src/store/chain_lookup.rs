@@ -40,6 +40,8 @@ pub(crate) struct ChainProbe {
     pub(crate) partition: u64,
     /// Entries last seen before this time don't match.
     pub(crate) oldest_us: u64,
+    /// Entries with a higher [`span::coldness`] are ignored.
+    pub(crate) max_coldness: u32,
 }
 
 /// Match of one replica.
@@ -133,6 +135,14 @@ impl Segment {
 }
 
 impl ChainProbe {
+    /// The `max_coldness` that ignores no entry.
+    pub(crate) const ALL_TIERS: u32 = u32::MAX;
+
+    #[inline(always)]
+    fn ignores(&self, seen_us: u64, tier: i32) -> bool {
+        seen_us < self.oldest_us || span::coldness(tier) > self.max_coldness
+    }
+
     /// Returns the hashes after the first `depth`, if there are any.
     #[inline]
     fn suffix<'h, B: AsRef<[u8]>>(&self, shared: &SharedStore, hashes: &'h [B], depth: u32) -> Option<Suffix<'h, B>> {
@@ -172,7 +182,7 @@ impl ChainProbe {
         let hit = self.suffix(shared, &[hash], 0).and_then(|suffix| self.find_slab(shared, suffix));
         let Some(SlabHit { slab, start: position, .. }) = hit else { return };
         let spans = slab.spans().iter().map(span::read);
-        let holding = spans.filter(|span| span.covers(position) && span.seen_us >= self.oldest_us);
+        let holding = spans.filter(|span| span.covers(position) && !self.ignores(span.seen_us, span.tier));
         matches.extend(holding.map(|span| Match {
             slot: span.slot,
             coldness: span::coldness(span.tier),
@@ -276,7 +286,7 @@ impl ChainProbe {
     fn deepen(&self, spans: &[SpanWords], segment: Segment, by_slot: &mut Vec<Match>) {
         for range in spans.iter().map(span::read_held_range) {
             let end = range.end.min(segment.end);
-            if range.seen_us < self.oldest_us || end <= range.start.max(segment.start) {
+            if self.ignores(range.seen_us, range.tier) || end <= range.start.max(segment.start) {
                 continue;
             }
             let slot = range.slot as usize;
@@ -304,10 +314,10 @@ impl ChainProbe {
         if matches.len() < spans.len() {
             matches.resize(spans.len(), Match::VACANT);
         }
-        let mut run_count = start_runs_of(head, self.oldest_us, segment, matches, 0);
+        let mut run_count = start_runs_of(head, self, segment, matches, 0);
         if !tail.is_empty() {
             prefetch_next();
-            run_count = start_runs_of(tail, self.oldest_us, segment, matches, run_count);
+            run_count = start_runs_of(tail, self, segment, matches, run_count);
         }
         matches.truncate(run_count);
         matches.iter().any(|found| found.depth == segment.len())
@@ -323,12 +333,12 @@ impl ChainProbe {
         prefetch_next: impl Fn(),
     ) -> bool {
         let (head, tail) = split_spans(spans);
-        let ExtendedRuns { reaches_end, rest } = extend_runs_of(head, self.oldest_us, segment, matches);
+        let ExtendedRuns { reaches_end, rest } = extend_runs_of(head, self, segment, matches);
         if tail.is_empty() || rest.is_empty() {
             return reaches_end;
         }
         prefetch_next();
-        extend_runs_of(tail, self.oldest_us, segment, rest).reaches_end || reaches_end
+        extend_runs_of(tail, self, segment, rest).reaches_end || reaches_end
     }
 }
 
@@ -343,7 +353,7 @@ fn split_spans(spans: &[SpanWords]) -> (&[SpanWords], &[SpanWords]) {
 #[inline(never)]
 fn start_runs_of(
     spans: &[SpanWords],
-    oldest_us: u64,
+    probe: &ChainProbe,
     segment: Segment,
     matches: &mut [Match],
     run_count: usize,
@@ -355,7 +365,7 @@ fn start_runs_of(
     let mut unused = unused.iter_mut();
     for words in spans {
         let range = span::read_held_range(words);
-        if range.seen_us < oldest_us || range.end <= segment.start {
+        if probe.ignores(range.seen_us, range.tier) || range.end <= segment.start {
             continue;
         }
         // A replica gets one run, even if two of its spans seem to overlap while the writer changes them.
@@ -385,7 +395,7 @@ struct ExtendedRuns<'f> {
 #[inline(never)]
 fn extend_runs_of<'f>(
     spans: &[SpanWords],
-    oldest_us: u64,
+    probe: &ChainProbe,
     segment: Segment,
     matches: &'f mut [Match],
 ) -> ExtendedRuns<'f> {
@@ -393,7 +403,7 @@ fn extend_runs_of<'f>(
     let mut rest = matches;
     for words in spans {
         let range = span::read_held_range(words);
-        if range.seen_us < oldest_us || range.end <= segment.start || range.start >= segment.end {
+        if probe.ignores(range.seen_us, range.tier) || range.end <= segment.start || range.start >= segment.end {
             continue;
         }
         let skip = match rest {
@@ -476,7 +486,8 @@ mod tests {
         let words = |slot, end| Span::empty(slot).with_range(0, end).encode().map(AtomicU64::new);
         let spans = [words(1, 2), words(1, 4), words(2, 4)];
         let mut matches = [Match::VACANT; 3];
-        let run_count = start_runs_of(&spans, 0, Segment { start: 0, end: 4, depth: 0 }, &mut matches, 0);
+        let probe = ChainProbe { domain: 0, partition: 0, oldest_us: 0, max_coldness: ChainProbe::ALL_TIERS };
+        let run_count = start_runs_of(&spans, &probe, Segment { start: 0, end: 4, depth: 0 }, &mut matches, 0);
         let runs: Vec<_> = matches[..run_count].iter().map(|found| (found.slot, found.depth)).collect();
         assert_eq!(runs, [(1, 2), (2, 4)]);
     }

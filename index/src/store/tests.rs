@@ -244,6 +244,7 @@ impl StoreTest {
             domain: 5,
             partition: owner.partition,
             oldest_us: scoring::Freshness::new(NOW_US, TTL_US).oldest_us(),
+            max_coldness: ChainProbe::ALL_TIERS,
         };
         let mut matches = Vec::new();
         self.store.publish_pending();
@@ -367,7 +368,8 @@ fn publishes_slabs_with_many_spans_once() {
         );
     };
     let found = |shared: &SharedStore| {
-        let (mut matches, probe) = (Vec::new(), ChainProbe { domain: 5, partition: 40, oldest_us: 0 });
+        let (mut matches, probe) =
+            (Vec::new(), ChainProbe { domain: 5, partition: 40, oldest_us: 0, max_coldness: ChainProbe::ALL_TIERS });
         let _pin = shared.readers.pin(1);
         probe.exact(shared, &hash, &mut matches);
         matches.iter().map(|found| found.slot).collect::<Vec<_>>()

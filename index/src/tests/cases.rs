@@ -151,6 +151,8 @@ impl Case {
             block_token_counts: &counts,
             token_ids: &tokens,
             cache_salt: "",
+            media: &[],
+            count_gpu_tokens: false,
             prompt,
             ttft_ms: words.get("ttft").map_or(0, |ttft| ttft.parse().unwrap()),
         })

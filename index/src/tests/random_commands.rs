@@ -308,6 +308,8 @@ impl RandomRun {
             block_token_counts: &block_token_counts,
             token_ids,
             cache_salt: rng.choose::<&str>(&["", "", "salt"]),
+            media: &[],
+            count_gpu_tokens: false,
             prompt,
             ttft_ms: *rng.choose(&[0, 50, 200]),
         };
@@ -336,7 +338,7 @@ impl RandomRun {
         explain::check(&explanation, (request, &ours), (&self.model, now), &at);
         let has_chain = explanation.input.is_some_and(|input| input.kind == InputKind::BlockHashes);
         if has_chain && config.match_rule == MatchRule::LeadingRun {
-            let matches: BTreeMap<_, _> = self.index.view().matches(request, now, &mut self.scratch, |holders| {
+            let matches: BTreeMap<_, _> = self.index.view().matches(request, None, now, &mut self.scratch, |holders| {
                 assert!(holders.iter().all(|(replica, held)| holders.get(replica) == Some(held)), "{at}");
                 holders.iter().map(|(replica, held)| (Arc::clone(replica), held.blocks)).collect()
             });

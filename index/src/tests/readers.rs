@@ -71,6 +71,8 @@ fn read(view: &View, rng: &mut TestRng, scratch: &mut LookupScratch) -> u64 {
         block_token_counts: &[],
         token_ids: &[],
         cache_salt: "",
+        media: &[],
+        count_gpu_tokens: false,
         prompt: Prompt::Absent,
         ttft_ms: 0,
     };
@@ -188,6 +190,8 @@ fn readers_never_see_a_shortened_chain_during_a_refresh() {
                     block_token_counts: &counts,
                     token_ids: &[],
                     cache_salt: "",
+                    media: &[],
+                    count_gpu_tokens: false,
                     prompt: Prompt::Absent,
                     ttft_ms: 0,
                 };

@@ -15,6 +15,15 @@ struct Vector {
 }
 
 #[test]
+fn an_image_has_the_hashes_of_the_reference() {
+    use crate::fingerprint::{Media, prompt_chain};
+    let tokens: Vec<u32> = (1..=12).collect();
+    let media = [Media { id: "cat".into(), offset: 2, length: 6 }];
+    let hashes: Vec<_> = prompt_chain(None, &tokens, &media, 4).map(|hash| format!("{hash:016x}")).collect();
+    assert_eq!(hashes, ["68e44f55e8f7428f", "dd638c63e168cb65", "6af4fece1b8e0cb6"]);
+}
+
+#[test]
 fn fingerprints_match_the_test_vectors() {
     let vectors: Vec<Vector> = serde_json::from_str(include_str!("../../../clients/fingerprint_vectors.json")).unwrap();
     assert_eq!(vectors.len(), 13);

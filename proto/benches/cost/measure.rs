@@ -272,7 +272,7 @@ impl Measurement {
                         }
                     },
                 };
-                let request = lookups::request(&message, prefixd_index::limits::MAX_LOOKUP_TOKENS);
+                let request = lookups::request(&message, &[], prefixd_index::limits::MAX_LOOKUP_TOKENS);
                 view.with_answer(&request, now_us, &config, &mut scratch, &|| false, |answer| {
                     let (adapter, max_replicas) = (&*message.adapter_id, NonZeroU32::new(message.max_replicas));
                     LookupReply { answer: Ok(answer), adapter, latency_us: 1, max_replicas }.message().encode_to_vec()

@@ -252,7 +252,8 @@ impl Node {
     /// Explains how this node answers a lookup. Blocks for up to about 100 ms if thousands of replicas match.
     pub fn explain(&self, lookup: &LookupRouteRequest) -> ExplainRouteResponse {
         let config = &self.inner.context.config;
-        let request = lookups::request(lookup, config.max_token_ids);
+        let media = lookups::media(lookup);
+        let request = lookups::request(lookup, &media, config.max_token_ids);
         explanations::response(self.view().explain(&request, self.now_us(), &config.rank))
     }
 

@@ -469,6 +469,8 @@ fn lookup(
         block_token_counts: &[],
         token_ids: &[],
         cache_salt: "",
+        media: &[],
+        count_gpu_tokens: false,
         prompt: Prompt::Absent,
         ttft_ms: 0,
     };

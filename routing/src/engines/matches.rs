@@ -37,31 +37,33 @@ impl<'a> Scope<'a> {
     pub(crate) fn holders<R>(self, index: &IndexView, hashes: &[[u8; 8]], take: impl FnOnce(Holders<'_>) -> R) -> R {
         // An index that takes no reports has missed evictions.
         let hashes = if index.freshness == Freshness::ReadOnly { &[] } else { hashes };
-        self.find(index, LookupRequest { block_hashes: hashes, ..LookupRequest::default() }, take)
+        self.find(index, LookupRequest { block_hashes: hashes, ..LookupRequest::default() }, None, take)
     }
 
     /// The tier in which a replica holds a block, whether or not it could resume a prompt there.
     pub(crate) fn tier(self, index: &IndexView, replica: &str, hash: [u8; 8]) -> Option<i32> {
         let request = LookupRequest { prefix_hash: &hash, ..LookupRequest::default() };
-        self.find(index, request, |holders| Some(holders.get(replica)?.tier))
+        self.find(index, request, None, |holders| Some(holders.get(replica)?.tier))
     }
 
     /// True if any replica holds a block.
     pub(crate) fn is_cached(self, index: &IndexView, hash: [u8; 8]) -> bool {
         let request = LookupRequest { prefix_hash: &hash, ..LookupRequest::default() };
-        self.find(index, request, |holders| holders.iter().next().is_some())
+        self.find(index, request, None, |holders| holders.iter().next().is_some())
     }
 
-    /// Time to load the blocks of a run that aren't on the GPU, as the blocks that could be computed in it. Engines
-    /// evict the end of a prompt first, so the tiers of a run get colder towards its end.
+    /// Time to load the blocks of a run that aren't on the GPU, as the blocks that could be computed in it.
     pub(crate) fn load_blocks(self, index: &IndexView, replica: &str, hashes: &[[u8; 8]], run: HeldBlocks) -> f64 {
         let hashes = hashes.get(..run.blocks as usize).unwrap_or_default();
-        let colder_than = |tier: i32| match run.tier > tier {
-            true => hashes.len() - hashes.partition_point(|hash| self.tier(index, replica, *hash) <= Some(tier)),
-            false => 0,
+        let request = LookupRequest { block_hashes: hashes, ..LookupRequest::default() };
+        let colder_than = |tier: i32| {
+            if run.tier <= tier {
+                return 0.0;
+            }
+            let warm = self.find(index, request, Some(tier), |holders| holders.get(replica)).unwrap_or_default();
+            hashes.len() as f64 - f64::from(warm.blocks)
         };
-        HOST_LOAD_SHARE * colder_than(GPU_TIER) as f64
-            + (STORAGE_LOAD_SHARE - HOST_LOAD_SHARE) * colder_than(HOST_TIER) as f64
+        HOST_LOAD_SHARE * colder_than(GPU_TIER) + (STORAGE_LOAD_SHARE - HOST_LOAD_SHARE) * colder_than(HOST_TIER)
     }
 
     /// How many of the leading blocks that a replica holds are offloaded, to within [`GPU_ONLY_STRIDE`] blocks. Tiers
@@ -78,10 +80,16 @@ impl<'a> Scope<'a> {
         blocks
     }
 
-    fn find<R>(self, index: &IndexView, hashes: LookupRequest<'_, [u8; 8]>, take: impl FnOnce(Holders<'_>) -> R) -> R {
+    fn find<R>(
+        self,
+        index: &IndexView,
+        hashes: LookupRequest<'_, [u8; 8]>,
+        coldest_tier: Option<i32>,
+        take: impl FnOnce(Holders<'_>) -> R,
+    ) -> R {
         let Self { model, adapter } = self;
         let scheme = &*model.scheme;
         let request = LookupRequest { tenant: &model.tenant, model: &model.name, scheme, adapter, ..hashes };
-        SCRATCH.with_borrow_mut(|scratch| index.view.matches(&request, index.now_us, scratch, take))
+        SCRATCH.with_borrow_mut(|scratch| index.view.matches(&request, coldest_tier, index.now_us, scratch, take))
     }
 }

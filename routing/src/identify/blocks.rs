@@ -39,18 +39,7 @@ impl BlockScheme {
 
     /// Hashes of the full blocks.
     pub(crate) fn blocks(&self, tokens: &Tokens, salt: &str) -> Arc<[u64]> {
-        let size = self.block_tokens as usize;
-        if size == 0 {
-            return Arc::default();
-        }
-        let mut media = tokens.media.as_slice();
-        let contents = tokens.ids.chunks_exact(size).zip((0..).step_by(size)).map(|(block, start): (_, usize)| {
-            media = &media[media.iter().take_while(|one| one.offset.saturating_add(one.length) <= start).count()..];
-            let overlapping = media.iter().take_while(|one| one.offset < start + size);
-            overlapping.fold(fingerprint::content_hash(block), |content, one| {
-                fingerprint::with_media(content, &one.id, one.offset as i64 - start as i64)
-            })
-        });
-        fingerprint::chain_of_contents((!salt.is_empty()).then(|| fingerprint::salt_root(salt)), contents).collect()
+        let root = (!salt.is_empty()).then(|| fingerprint::salt_root(salt));
+        fingerprint::prompt_chain(root, &tokens.ids, &tokens.media, self.block_tokens as usize).collect()
     }
 }

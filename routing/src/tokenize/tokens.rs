@@ -1,7 +1,7 @@
 //! The tokens of one sequence.
 
 use crate::request::prompt::Truncation;
-use prefixd_kinds::rendered::Media;
+use prefixd_index::fingerprint::Media;
 use std::sync::Arc;
 
 /// `<|start|>system<|message|>` in the vocabulary of gpt-oss, whose prompts vLLM renders with code instead of the

@@ -80,6 +80,7 @@ fn explain_gate(gate: Gate, request: &LookupRouteRequest, response: &ExplainRout
         Gate::InactiveReplica => "The replicas that hold the first blocks have stopped or are no longer reporting. \
             `prefixd ctl replicas` shows their state."
             .into(),
+        Gate::InvalidMedia => "Send the id, offset and length of each item as the engine reports them.".into(),
         Gate::ChainLengths => format!(
             "The request has {} block_hashes and {} block_token_counts. Send one count for each hash.",
             request.block_hashes.len(),
@@ -125,6 +126,7 @@ pub fn gate_label(gate: Gate) -> &'static str {
         Gate::ChainLengths => "The token counts don't match the block hashes",
         Gate::ChainMatchingOff => "Chain matching is off",
         Gate::Untokenized => "The prompt couldn't be tokenized",
+        Gate::InvalidMedia => "The media are invalid",
         Gate::NoFullBlock => "The prompt is shorter than a block",
         Gate::EmptyTenant => "The request has no tenant",
         Gate::EmptyModel => "The request has no model",

@@ -210,7 +210,7 @@ fn fill_cached_tokens(candidates: &mut [Candidate], view: &View, request: &Looku
             block_hashes: &block_hashes,
             ..LookupRequest::default()
         };
-        view.matches(&lookup, now_us, &mut scratch, |holders| {
+        view.matches(&lookup, None, now_us, &mut scratch, |holders| {
             for candidate in candidates.iter_mut().filter(|candidate| candidate.format == format) {
                 let Some(held) = holders.get(&candidate.replica) else { continue };
                 candidate.cached_tokens =

@@ -127,7 +127,8 @@ impl InferenceCache for InferenceCacheService {
             Box::pin(self.0.wait_before_lookup(ack, &message.tenant_id, &mut timer)).await;
         }
 
-        let mut lookup = lookups::request(message, MAX_TOKEN_IDS);
+        let media = lookups::media(message);
+        let mut lookup = lookups::request(message, &media, MAX_TOKEN_IDS);
         let mut tokens = None;
         if !message.prompt_text.is_empty() && message.token_ids.is_empty() {
             tokens = Box::pin(self.0.tokenize_prompt(&lookup, &message.prompt_text, &mut timer)).await;

@@ -148,6 +148,8 @@ fn limits_the_series_of_100_000_invented_models_and_tenants() {
             block_token_counts: &[],
             token_ids: &[],
             cache_salt: "",
+            media: &[],
+            count_gpu_tokens: false,
             prompt: Prompt::Absent,
             ttft_ms: 0,
         };

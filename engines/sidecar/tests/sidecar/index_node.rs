@@ -62,6 +62,8 @@ impl Node {
             block_token_counts: &[],
             token_ids: &[],
             cache_salt: "",
+            media: &[],
+            count_gpu_tokens: false,
             prompt: Prompt::Absent,
             ttft_ms: 0,
         };

@@ -59,7 +59,7 @@ class SLO(_message.Message):
     def __init__(self, ttft_ms: _Optional[int] = ..., tbt_ms: _Optional[int] = ...) -> None: ...
 
 class LookupRouteRequest(_message.Message):
-    __slots__ = ("model_id", "tenant_id", "prefix_hash", "prefix_token_count", "hash_scheme", "slo", "block_hashes", "block_token_counts", "token_ids", "prompt_text", "adapter_id", "max_replicas", "cache_salt")
+    __slots__ = ("model_id", "tenant_id", "prefix_hash", "prefix_token_count", "hash_scheme", "slo", "block_hashes", "block_token_counts", "token_ids", "prompt_text", "adapter_id", "max_replicas", "cache_salt", "media", "count_gpu_tokens")
     MODEL_ID_FIELD_NUMBER: _ClassVar[int]
     TENANT_ID_FIELD_NUMBER: _ClassVar[int]
     PREFIX_HASH_FIELD_NUMBER: _ClassVar[int]
@@ -73,6 +73,8 @@ class LookupRouteRequest(_message.Message):
     ADAPTER_ID_FIELD_NUMBER: _ClassVar[int]
     MAX_REPLICAS_FIELD_NUMBER: _ClassVar[int]
     CACHE_SALT_FIELD_NUMBER: _ClassVar[int]
+    MEDIA_FIELD_NUMBER: _ClassVar[int]
+    COUNT_GPU_TOKENS_FIELD_NUMBER: _ClassVar[int]
     model_id: str
     tenant_id: str
     prefix_hash: bytes
@@ -86,21 +88,35 @@ class LookupRouteRequest(_message.Message):
     adapter_id: str
     max_replicas: int
     cache_salt: str
-    def __init__(self, model_id: _Optional[str] = ..., tenant_id: _Optional[str] = ..., prefix_hash: _Optional[bytes] = ..., prefix_token_count: _Optional[int] = ..., hash_scheme: _Optional[str] = ..., slo: _Optional[_Union[SLO, _Mapping[str, object]]] = ..., block_hashes: _Optional[_Iterable[bytes]] = ..., block_token_counts: _Optional[_Iterable[int]] = ..., token_ids: _Optional[_Iterable[int]] = ..., prompt_text: _Optional[str] = ..., adapter_id: _Optional[str] = ..., max_replicas: _Optional[int] = ..., cache_salt: _Optional[str] = ...) -> None: ...
+    media: _containers.RepeatedCompositeFieldContainer[Media]
+    count_gpu_tokens: bool
+    def __init__(self, model_id: _Optional[str] = ..., tenant_id: _Optional[str] = ..., prefix_hash: _Optional[bytes] = ..., prefix_token_count: _Optional[int] = ..., hash_scheme: _Optional[str] = ..., slo: _Optional[_Union[SLO, _Mapping[str, object]]] = ..., block_hashes: _Optional[_Iterable[bytes]] = ..., block_token_counts: _Optional[_Iterable[int]] = ..., token_ids: _Optional[_Iterable[int]] = ..., prompt_text: _Optional[str] = ..., adapter_id: _Optional[str] = ..., max_replicas: _Optional[int] = ..., cache_salt: _Optional[str] = ..., media: _Optional[_Iterable[_Union[Media, _Mapping[str, object]]]] = ..., count_gpu_tokens: bool = ...) -> None: ...
+
+class Media(_message.Message):
+    __slots__ = ("id", "offset", "length")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    LENGTH_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    offset: int
+    length: int
+    def __init__(self, id: _Optional[str] = ..., offset: _Optional[int] = ..., length: _Optional[int] = ...) -> None: ...
 
 class ReplicaScore(_message.Message):
-    __slots__ = ("replica_id", "score", "matched_tokens", "estimated_cache_hit_prob", "tier")
+    __slots__ = ("replica_id", "score", "matched_tokens", "estimated_cache_hit_prob", "tier", "gpu_tokens")
     REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
     SCORE_FIELD_NUMBER: _ClassVar[int]
     MATCHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     ESTIMATED_CACHE_HIT_PROB_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
+    GPU_TOKENS_FIELD_NUMBER: _ClassVar[int]
     replica_id: str
     score: float
     matched_tokens: int
     estimated_cache_hit_prob: float
     tier: CacheTier
-    def __init__(self, replica_id: _Optional[str] = ..., score: _Optional[float] = ..., matched_tokens: _Optional[int] = ..., estimated_cache_hit_prob: _Optional[float] = ..., tier: _Optional[_Union[CacheTier, str]] = ...) -> None: ...
+    gpu_tokens: int
+    def __init__(self, replica_id: _Optional[str] = ..., score: _Optional[float] = ..., matched_tokens: _Optional[int] = ..., estimated_cache_hit_prob: _Optional[float] = ..., tier: _Optional[_Union[CacheTier, str]] = ..., gpu_tokens: _Optional[int] = ...) -> None: ...
 
 class LookupRouteResponse(_message.Message):
     __slots__ = ("replica_scores", "reason_code", "lookup_latency_us", "token_ids", "adapter_id")

@@ -3,22 +3,25 @@
     pip install ./clients/python aiohttp
     python3 examples/gateway.py --server 127.0.0.1:9090 --model llama
 
-The gateway finds the engines of the model in the index. They must provide vLLM's /tokenize. Adapters, data-parallel
-ranks, separate prefill and the authentication of clients are left out.
+The gateway finds the engines of the model in the index. Start vLLM with --enable-scale-out, so that it provides the
+exact tokens of a request. Adapters, data-parallel ranks, separate prefill and the authentication of clients are left
+out.
 """
 
 import argparse
 import asyncio
+import functools
 import logging
 import os
 import random
 import time
+from dataclasses import dataclass, field
 from typing import Any
 
 import aiohttp
 from aiohttp import web
 
-from prefixd import AsyncClient, EngineChooser, InFlightRequest, PrefixdError, ReplicaState
+from prefixd import AsyncClient, EngineChooser, InFlightRequest, Media, PrefixdError, ReplicaState
 
 ATTEMPTS = 3
 DISCOVERY_INTERVAL_S = 1.0
@@ -26,9 +29,17 @@ EXCLUSION_S = 5.0
 TOKENIZE_TIMEOUT = aiohttp.ClientTimeout(total=2)
 RESPONSE_TIMEOUT = aiohttp.ClientTimeout(sock_connect=2, sock_read=600)
 MAX_BODY_BYTES = 32 << 20
-# The fields of a request that determine its token ids.
+# The fields of a request that /tokenize accepts.
 PROMPT_FIELDS = ("model", "prompt", "messages", "tools", "chat_template_kwargs")
 ENGINE_ERRORS = (aiohttp.ClientError, asyncio.TimeoutError)
+
+
+@dataclass
+class Prompt:
+    """What the engine will process. It is empty if that is unknown."""
+
+    token_ids: list[int] = field(default_factory=list)
+    media: list[Media] = field(default_factory=list)
 
 
 class Gateway:
@@ -39,6 +50,7 @@ class Gateway:
         self.http = http
         self.model = model
         self.chooser = EngineChooser()
+        self.has_warned_of_render = False
         # Both are keyed by replica id.
         self.urls: dict[str, str] = {}
         self.excluded_until: dict[str, float] = {}
@@ -75,42 +87,56 @@ class Gateway:
         if not self.urls:
             return error_response(503, f"the index has listed no engine for the model {self.model}")
 
-        token_ids = await self.tokenize(request, body)
+        prompt = await self.tokenize(request, body)
         route = None
-        if token_ids:
+        matched_tokens = {}
+        if prompt.token_ids:
+            salt = body.get("cache_salt") or ""
             # A failed lookup raises no exception. The chooser then uses only the requests in flight.
-            route = await self.index.lookup_route(self.model, token_ids, cache_salt=body.get("cache_salt") or "")
+            route = await self.index.lookup_route(self.model, prompt.token_ids, media=prompt.media, cache_salt=salt)
+            matched_tokens = {replica.replica_id: replica.matched_tokens for replica in route.replicas}
 
         for _ in range(ATTEMPTS):
-            with self.chooser.choose(token_ids, route, exclude=self.excluded()) as in_flight:
+            with self.chooser.choose(prompt.token_ids, route, exclude=self.excluded()) as in_flight:
                 if not body.get("stream"):
                     # The first token won't be visible, and the prompt must not stay queued for the whole response.
                     in_flight.first_token()
                 try:
-                    return await self.forward(request, in_flight)
+                    return await self.forward(request, in_flight, matched_tokens.get(in_flight.engine, 0))
                 except ENGINE_ERRORS as error:
                     self.exclude(in_flight.engine, error)
         return error_response(503, "no engine could serve the request")
 
-    async def tokenize(self, request: web.Request, body: dict[str, Any]) -> list[int]:
-        """Returns the token ids of the prompt, or an empty list if no engine provides them."""
-        prompt = {name: body[name] for name in PROMPT_FIELDS if name in body}
+    async def tokenize(self, request: web.Request, body: dict[str, Any]) -> Prompt:
+        """Asks any engine for the prompt of a request."""
         for _ in range(ATTEMPTS):
             engine = random.choice(list(self.urls.keys() - self.excluded()))
-            url = self.urls[engine] + "/tokenize"
-            call = self.http.post(url, json=prompt, headers=headers(request), timeout=TOKENIZE_TIMEOUT)
             try:
-                async with call as answer:
-                    raise_for_engine_failure(answer)
-                    return list((await answer.json())["tokens"]) if answer.ok else []
+                return await self.render(self.urls[engine], request, body)
             except asyncio.TimeoutError:
                 # The cause may be a long prompt or a busy gateway. Retries and exclusions would add to the overload.
-                return []
+                break
             except ENGINE_ERRORS as error:
                 self.exclude(engine, error)
-        return []
+        return Prompt()
 
-    async def forward(self, request: web.Request, in_flight: InFlightRequest) -> web.StreamResponse:
+    async def render(self, url: str, request: web.Request, body: dict[str, Any]) -> Prompt:
+        """Sends the unchanged body to the engine's /render path, which prepares it like the real request."""
+        post = functools.partial(self.http.post, headers=headers(request), timeout=TOKENIZE_TIMEOUT)
+        async with post(f"{url}{request.path}/render", data=await request.read()) as answer:
+            raise_for_engine_failure(answer)
+            if answer.status != 404:
+                return rendered_prompt(await answer.json()) if answer.ok else Prompt()
+
+        if not self.has_warned_of_render:
+            self.has_warned_of_render = True
+            logging.warning("%s has no /render (--enable-scale-out): lookups miss reasoning and images", url)
+        fields = {name: body[name] for name in PROMPT_FIELDS if name in body}
+        async with post(f"{url}/tokenize", json=fields) as answer:
+            raise_for_engine_failure(answer)
+            return Prompt((await answer.json())["tokens"]) if answer.ok else Prompt()
+
+    async def forward(self, request: web.Request, in_flight: InFlightRequest, matched: int) -> web.StreamResponse:
         """Relays the engine's response. Raises one of `ENGINE_ERRORS` only while the client has received nothing."""
         url = self.urls[in_flight.engine] + request.path
         async with self.http.post(url, data=await request.read(), headers=headers(request)) as answer:
@@ -120,6 +146,7 @@ class Gateway:
             in_flight.first_token()
 
             response = web.StreamResponse(status=answer.status, headers={"x-engine": in_flight.engine})
+            response.headers["x-matched-tokens"] = str(matched)
             response.content_type = answer.content_type
             try:
                 await response.prepare(request)
@@ -147,6 +174,18 @@ class Gateway:
         if len(engines) == len(self.urls):
             engines.remove(min(engines, key=self.excluded_until.__getitem__))
         return engines
+
+
+def rendered_prompt(rendered: Any) -> Prompt:
+    """Reads a response of /render. A batch of completions is routed by its first prompt."""
+    if isinstance(rendered, list):
+        return rendered_prompt(rendered[0]) if rendered else Prompt()
+    prompt = Prompt(rendered["token_ids"])
+    if features := rendered.get("features"):
+        for modality, ids in features["mm_hashes"].items():
+            for media_id, place in zip(ids, features["mm_placeholders"][modality], strict=False):
+                prompt.media.append(Media(media_id, place["offset"], place["length"]))
+    return prompt
 
 
 def headers(request: web.Request) -> dict[str, str]:

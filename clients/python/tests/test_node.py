@@ -179,3 +179,35 @@ def test_the_driver_answers_each_line(node: Node, tenant: str) -> None:
             assert json.loads(driver.stdout.readline()) == answer
         driver.stdin.close()
         assert driver.wait(30) == 0
+
+
+async def test_gpu_tokens_end_at_the_first_offloaded_block(connect: Connect, node: Node, tenant: str) -> None:
+    client = connect(node.grpc, tenant=tenant, lookup_timeout=5)
+    hashes = prefixd.block_hashes(TOKENS, 16)
+    for replica, blocks, offloaded in (("hole", 20, 3), ("cold", 10, 0), ("warm", 5, 19)):
+        await result(client.report_blocks(replica, "m", hashes[:blocks], 16))
+        await result(client.report_blocks(replica, "m", [hashes[offloaded]], 16, tier=prefixd.CacheTier.T2))
+    # A move to a colder tier is acknowledged early. This report is applied after it.
+    await result(client.report_blocks("last", "other", hashes, 16))
+
+    route = await result(client.lookup_route("m", TOKENS, count_gpu_tokens=True))
+    tokens = {replica.replica_id: (replica.matched_tokens, replica.gpu_tokens) for replica in route.replicas}
+    assert tokens == {"hole": (320, 48), "cold": (160, 0), "warm": (80, 80)}
+    assert (await result(client.lookup_route("m", TOKENS))).replicas[0].gpu_tokens is None
+
+
+async def test_only_the_same_image_matches(connect: Connect, node: Node, tenant: str) -> None:
+    client = connect(node.grpc, tenant=tenant, lookup_timeout=5)
+    tokens = list(range(1, 101))
+    cat = prefixd.Media("cat", 2, 6)
+    # The test vector of the API reference.
+    hashes = [bytes.fromhex(text) for text in ("68e44f55e8f7428f", "dd638c63e168cb65", "6af4fece1b8e0cb6")]
+    hashes += prefixd.block_hashes(tokens[12:], 4, parent=hashes[-1])
+    await result(client.report_blocks("r1", "m", hashes, 4))
+
+    for media, matched in (([cat], 100), ([prefixd.Media("dog", 81, 4), cat], 80), ([prefixd.Media("dog", 2, 6)], 0), ([], 0)):
+        route = await result(client.lookup_route("m", tokens, media=media))
+        assert route.replicas[0].matched_tokens == matched, media
+    for invalid in (("", 90, 1), ("x" * 257, 90, 1), ("dog", 90, 0), ("dog", 90, 11), ("dog", 2**32 - 1, 2**32 - 1)):
+        route = await result(client.lookup_route("m", tokens, media=[cat, prefixd.Media(*invalid)]))
+        assert (route.reason, route.error) == ("NO_HINT", None), invalid

@@ -15,7 +15,7 @@ from prefixd._proto import inferencecache_pb2 as pb
 from prefixd._reporter import EngineReporter
 from prefixd._streams import EventSubscription, MetricSubscription, Subscription
 from prefixd.errors import PrefixdError, RefusedError
-from prefixd.results import CacheEvent, CacheState, CacheTier, EventType, Metric, Position, Role, Route
+from prefixd.results import CacheEvent, CacheState, CacheTier, EventType, Media, Metric, Position, Role, Route
 
 _LOG = logging.getLogger("prefixd")
 _REPEAT_LOG_S = 60.0
@@ -73,6 +73,8 @@ class Client:
         prompt_text: str | None = None,
         adapter: str = "",
         cache_salt: str = "",
+        media: Iterable[Media] = (),
+        count_gpu_tokens: bool = False,
         max_replicas: int = 0,
         ttft_ms: int = 0,
         tenant: str | None = None,
@@ -90,6 +92,8 @@ class Client:
             prompt_text: Text of the only message, which is from the user. The nodes need `--tokenizer-models-dir` for this.
             adapter: Adapter (LoRA) of the request; empty for the base model.
             cache_salt: Cache salt of the request, if it has one. Used with `token_ids`.
+            media: Images and other media of the prompt. Used with `token_ids`.
+            count_gpu_tokens: Whether the replicas of a match get `gpu_tokens`.
             max_replicas: Most replicas in the answer; 0 for all.
             ttft_ms: Objective for the time to the first token; 0 for none. A low one prefers entries that were reported recently.
             tenant: Tenant of the request, if it isn't that of the client.
@@ -112,6 +116,8 @@ class Client:
                 adapter_id=adapter,
                 max_replicas=max_replicas,
                 cache_salt=cache_salt,
+                media=[pb.Media(id=item.id, offset=item.offset, length=item.length) for item in media],
+                count_gpu_tokens=count_gpu_tokens,
             )
         except (TypeError, ValueError) as error:
             # Prompts come from users, for instance with token ids that are texts, or texts that are no valid Unicode.

@@ -53,6 +53,7 @@ def route(response: pb.LookupRouteResponse, headers: Mapping[str, str], node: st
                 matched_tokens=score.matched_tokens,
                 hit_probability=score.estimated_cache_hit_prob,
                 tier=_TIERS.get(score.tier, results.CacheTier.UNSPECIFIED),
+                gpu_tokens=score.gpu_tokens if score.HasField("gpu_tokens") else None,
             )
             for score in response.replica_scores
         ),

@@ -20,6 +20,18 @@ class CacheTier(enum.IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
+class Media:
+    """An image, a video or a sound in a prompt. vLLM's `/render` paths return these values in `features`."""
+
+    id: str
+    """The engine's identifier of the item, from `mm_hashes`."""
+    offset: int
+    """Position of its first placeholder token, from `mm_placeholders`."""
+    length: int
+    """Number of its placeholder tokens."""
+
+
+@dataclass(frozen=True, slots=True)
 class ReplicaScore:
     """A recommended replica."""
 
@@ -33,6 +45,8 @@ class ReplicaScore:
     """Estimate from 0 to 1 that the replica still holds these tokens."""
     tier: CacheTier
     """Coldest storage among the matched blocks."""
+    gpu_tokens: int | None = None
+    """Number of leading matched tokens that are on the GPU. Set for a `PREFIX_MATCH` with `count_gpu_tokens`."""
 
 
 @dataclass(frozen=True, slots=True)

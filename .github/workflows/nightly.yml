@@ -30,6 +30,7 @@ jobs:
           - dashboard
           - drift
           - vllm
+          - gateway
           - offloading
           - sglang
           - ollama

@@ -303,6 +303,9 @@ impl Replica {
                 bootstrap_port: first.bootstrap_port,
                 kind: first.kind.clone(),
                 model: first.model.clone(),
+                adapters: first.adapters.clone(),
+                reports: first.reports,
+                last_report_us: first.last_report_us,
                 is_from_node: first.is_from_node,
                 ..Self::of_rank(Arc::clone(&first.engine), rank, true)
             }));

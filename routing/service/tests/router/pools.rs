@@ -450,3 +450,22 @@ async fn an_unheard_rank_gets_requests_and_is_a_finding_until_it_is_reported() {
     wait_until("the finding ends", async || !is_unheard().await).await;
     server.stop().await;
 }
+
+#[tokio::test]
+async fn an_announced_shutdown_also_applies_to_unheard_ranks() {
+    let leaving = start_engine("m");
+    let metrics = "vllm:num_requests_running{engine=\"0\"} 0\nvllm:num_requests_running{engine=\"1\"} 0\n";
+    leaving.set_page("/metrics", metrics);
+    let other = start_engine("m");
+    let server = start(&[("default", &leaving), ("default", &other)], &[]).await;
+    let stop_sidecar = start_sidecar(&server, &leaving, "m").await;
+    let mut seed = 0;
+    let is_chosen = async || {
+        seed += 1;
+        route(&server, &prompt("m", seed)).await["headers"]["x-data-parallel-rank"] == "1"
+    };
+    wait_until("the unheard rank gets a request", is_chosen).await;
+    stop_sidecar().await;
+    wait_until("the engine is avoided", async || chosen(&server, "/v1/route", "m").await == addresses(&[&other])).await;
+    server.stop().await;
+}

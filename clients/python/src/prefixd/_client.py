@@ -116,10 +116,10 @@ class Client:
                 adapter_id=adapter,
                 max_replicas=max_replicas,
                 cache_salt=cache_salt,
-                media=[pb.Media(id=item.id, offset=item.offset, length=item.length) for item in media],
+                media=[pb.Media(id=item.id, offset=item.offset, length=item.length) for item in media or ()],
                 count_gpu_tokens=count_gpu_tokens,
             )
-        except (TypeError, ValueError) as error:
+        except (AttributeError, TypeError, ValueError) as error:
             # Prompts come from users, for instance with token ids that are texts, or texts that are no valid Unicode.
             return Route(error=RefusedError(f"the request has invalid values: {error}"))
         if timeout is None:

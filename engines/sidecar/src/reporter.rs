@@ -7,6 +7,7 @@
 use crate::blocks::{BlockMap, Chain, Changes, Orphan, reported_block_tokens};
 use crate::completeness::{Gap, RecentPlacement};
 use crate::decode::Event;
+use crate::drops::DropReason;
 use crate::subscription::{Position, Update};
 use bytes::{BufMut, Bytes, BytesMut};
 use prefixd_client::DroppedEntries;
@@ -258,7 +259,7 @@ impl Reporter {
                     self.gap = None;
                 }
                 for event in &batch.events {
-                    self.apply(event);
+                    self.apply(event, now);
                 }
                 self.map.add_drops(&batch.drops);
                 self.position = Some(*position);
@@ -284,9 +285,19 @@ impl Reporter {
         }
     }
 
-    fn apply(&mut self, event: &Event) {
+    fn apply(&mut self, event: &Event, now: Instant) {
         let held_before = self.map.held();
+        let forgotten_before = self.map.drops().get(DropReason::OverLimit);
         self.map.apply(event);
+        let forgotten = self.map.drops().get(DropReason::OverLimit);
+        if forgotten > forgotten_before {
+            self.gap = Some(Gap::new(now));
+        }
+        // Warns each time the number has doubled.
+        if forgotten.checked_ilog2() > forgotten_before.checked_ilog2() {
+            let replica = &self.identity.replica.replica_id;
+            tracing::warn!(replica, forgotten, "forgetting an engine's cold blocks to index new blocks: add memory");
+        }
         let Some(gap) = &mut self.gap else { return };
         match event {
             Event::Stored(_) => {}

@@ -186,3 +186,13 @@ fn an_invalid_registration_is_sent_again_only_after_a_change() {
     reporter.set_identity(Identity { model_id: "m".into(), ..Identity::default() });
     assert!(matches!(reporter.next(now), Step::Register(_)));
 }
+
+#[test]
+fn forgotten_blocks_make_the_cache_incomplete() {
+    let mut run = Run::new();
+    run.reporter.set_max_bytes(100 * 64);
+    run.events(vec![store(1, 70, None)]);
+    assert!(!run.reporter.is_cache_incomplete(run.now));
+    run.events(vec![store(100, 20, None)]);
+    assert!(run.reporter.is_cache_incomplete(run.now));
+}

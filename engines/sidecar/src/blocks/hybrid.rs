@@ -207,10 +207,29 @@ impl BlockMap {
         }
     }
 
+    /// Forgets the copies that [`Self::missed_window`] may have assumed for a block that has left the GPU. A group that
+    /// never had the block sends no removal.
+    pub(super) fn forget_assumed_copies(&mut self, name: u64) {
+        if !self.hybrid.copies.contains_key(&name) {
+            return;
+        }
+        let slot = self.find(name);
+        if slot.is_some_and(|slot| !self.blocks[slot as usize].has(UNOBSERVED)) {
+            return;
+        }
+        self.hybrid.copies.remove(&name);
+        if let Some(slot) = slot {
+            self.hybrid.unlink(self.blocks[slot as usize].parent, slot);
+            self.update_resume_points(slot, name);
+        }
+    }
+
     /// Forgets the copies of blocks that are neither in the map nor orphans.
     pub(super) fn forget_unknown_sparse_blocks(&mut self) {
         let mut copies = std::mem::take(&mut self.hybrid.copies);
         copies.retain(|name, _| self.find(*name).is_some() || self.orphans.contains(*name));
+        self.hybrid.peak_names = self.hybrid.peak_names.min(copies.len().max(self.blocks.len()));
+        copies.shrink_to(self.hybrid.peak_names);
         self.hybrid.copies = copies;
     }
 
@@ -267,7 +286,8 @@ impl BlockMap {
             let block = &self.blocks[slot as usize];
             let parent = self.blocks.get(block.parent as usize);
             // The blocks before a guess have no names, so the guess stands for its whole window.
-            let parent = parent.filter(|parent| !(parent.has(INFERRED) && block.has(UNOBSERVED)));
+            let is_guess = || block.has(UNOBSERVED) || self.guesses.contains(block, slot);
+            let parent = parent.filter(|parent| !(parent.has(INFERRED) && is_guess()));
             let blocks = self.hybrid.blocks_to_resume(name, parent.map_or(0, |parent| parent.blocks_to_resume));
             if self.set_blocks_to_resume(slot, blocks) {
                 open.extend(self.hybrid.children(slot).map(|child| (child.slot, child.name)));

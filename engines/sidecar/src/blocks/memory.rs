@@ -56,6 +56,7 @@ impl BlockMap {
         }
         self.stored_since_sweep = 0;
         self.pages.forget_cold();
+        self.forget_unknown_sparse_blocks();
         let held = self.held;
         let cold = self.select_cold_blocks();
         for &slot in &cold {

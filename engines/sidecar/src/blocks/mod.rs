@@ -390,6 +390,7 @@ impl BlockMap {
             }
             if event.medium == Medium::Gpu {
                 self.orphans.remove(*name);
+                self.forget_assumed_copies(*name);
             }
             match self.find(*name) {
                 Some(slot) if event.medium == Medium::Gpu => self.change(slot, |block| block.remove_copy(Medium::Gpu)),

@@ -589,6 +589,38 @@ fn resume_points_return_after_a_loss_wherever_the_engine_resumes() {
 }
 
 #[test]
+fn a_recovered_window_returns_when_the_engine_computes_it_again() {
+    let [window, _] = SPARSE_KINDS;
+    let mut run = Run::default();
+    run.store_hybrid(window, &PROMPT, 3..4, 1);
+    run.answer(&PROMPT, 3, &PROMPT);
+    run.remove(&names(&PROMPT)[..4], Medium::Gpu, 1);
+    run.store_hybrid(window, &PROMPT, 0..3, 2);
+    assert_eq!(run.resume_points(), [3]);
+}
+
+#[test]
+fn an_assumed_resume_point_ends_with_its_block() {
+    let mut run = Run::default();
+    run.store_hybrid(Attention::State, &PROMPT, 3..6, 1);
+    run.answer(&PROMPT, 3, &PROMPT);
+    assert_eq!(run.resume_points(), [3, 6]);
+    run.remove(&names(&PROMPT), Medium::Gpu, 0);
+    run.store_hybrid(Attention::State, &PROMPT, 0..6, 1);
+    assert_eq!(run.resume_points(), [6]);
+}
+
+#[test]
+fn unknown_blocks_of_a_sparse_group_do_not_keep_a_map_full() {
+    let mut run = Run::default();
+    run.map.set_max_bytes(64_000);
+    run.store(Stored { group: 1, attention: Attention::State, ..stored(&[99; 9_000 * BLOCK], 0..9_000) });
+    run.store(stored(&B_OTHER, 0..4));
+    run.store(stored(&PROMPT, 0..6));
+    assert_eq!(run.tiers(&PROMPT), [1; 6]);
+}
+
+#[test]
 fn a_running_request_proves_no_resume_point() {
     for attention in SPARSE_KINDS {
         let mut run = Run::default();

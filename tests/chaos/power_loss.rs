@@ -68,7 +68,7 @@ async fn a_power_loss_loses_nothing_acknowledged() {
     );
 }
 
-/// A power loss with an fsync that does nothing. Returns the logs of nodes that refuse to start, or else what was lost.
+/// A power loss with an fsync that does nothing. Returns the logs of nodes that find damage, or else what was lost.
 async fn lose_power_without_fsync(library: &Path, fsync: &str) -> Vec<String> {
     let (_, mut rng) = seeded_rng();
     let (mut cluster, disks) = cluster_with_unsynced_writes(library, fsync);
@@ -78,8 +78,8 @@ async fn lose_power_without_fsync(library: &Path, fsync: &str) -> Vec<String> {
     lose_power(&cluster, &disks, Loss::All, &mut rng);
     cluster.start_all();
     let attempt = async || {
-        let ended = cluster.nodes.iter().filter(|node| node.exit_status().is_some());
-        let logs: Vec<String> = ended.map(|node| node.log()).collect();
+        let mut logs: Vec<String> = cluster.nodes.iter().map(|node| node.log()).collect();
+        logs.retain(|log| log.contains("the data directory is damaged"));
         if !logs.is_empty() {
             return Ok(logs);
         }

@@ -141,16 +141,13 @@ impl Run {
                 let (data_dir, copy) = (self.cluster.nodes[node].data_dir.clone(), self.cluster.root().join("copy"));
                 copy_dir(&data_dir, &copy);
                 self.cluster.nodes[node].start();
-                self.cluster.wait_voter(node).await;
+                let old_id = self.cluster.wait_voter(node).await.node_id;
                 self.cluster.nodes[node].kill();
                 self.cluster.nodes[node].delete_data();
                 std::fs::rename(&copy, &data_dir).unwrap();
                 self.cluster.nodes[node].start();
-                // The node moves it aside and restarts itself with an empty one.
-                let kept = data_dir.with_extension("refused");
-                let attempt = async || if kept.exists() { Ok(()) } else { Err("it still uses the old copy") };
-                self.cluster.wait("the node to reject its disk", attempt).await;
-                std::fs::remove_dir_all(&kept).unwrap();
+                self.cluster.wait_rejoined(node, old_id).await;
+                std::fs::remove_dir_all(data_dir.join("damaged-1")).unwrap();
             }
             NodeFault::RestoreBackup => {
                 self.traffic.node_down(node);

@@ -127,7 +127,9 @@ fn the_book_has_all_pages_of_docs() {
 #[test]
 fn the_contract_has_the_test_vectors_of_the_clients() {
     let read = |path: &str| std::fs::read_to_string(root().join(path)).expect("a file");
-    let (contract, vectors) = (read("docs/index/contract.md"), read("clients/fingerprint_vectors.json"));
+    let contract = read("docs/index/contract.md");
+    // Only nodes hash images, so that vector is in a test of the index.
+    let vectors = read("clients/fingerprint_vectors.json") + &read("index/src/tests/vectors.rs");
     let is_hash = |word: &&str| word.len() == 16 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
     let hashes: Vec<_> = contract.split('`').filter(is_hash).collect();
     assert!(hashes.len() >= 5, "{hashes:?}");

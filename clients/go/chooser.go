@@ -3,6 +3,7 @@ package prefixd
 import (
 	"errors"
 	"slices"
+	"sort"
 	"sync"
 
 	"prefixd.invalid/client/inferencecache"
@@ -55,7 +56,7 @@ type InFlightRequest struct {
 
 	chooser      *EngineChooser
 	load         *engineLoad
-	blocks       [][]byte
+	blocks       []uint64
 	queuedTokens int64
 	isDecoding   bool
 	isFinished   bool
@@ -100,7 +101,7 @@ func (c *EngineChooser) Choose(
 	}
 	// An engine always computes the last token. With 0, the requests in flight would not count.
 	missingTokens := func(cachedTokens int64) int64 { return max(promptTokens-cachedTokens, 1) }
-	blocks := BlockHashes(tokenIDs, chooserBlockTokens)
+	blocks := hashChain(nil, tokenIDs, chooserBlockTokens)
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -175,31 +176,26 @@ func matchedTokens(lookup *inferencecache.LookupRouteResponse) map[string]int64 
 }
 
 // blockCounts has the number of requests whose prompt has each block.
-type blockCounts map[string]int
+type blockCounts map[uint64]int
 
-func (counts blockCounts) add(blocks [][]byte) {
+func (counts blockCounts) add(blocks []uint64) {
 	for _, block := range blocks {
-		counts[string(block)]++
+		counts[block]++
 	}
 }
 
-func (counts blockCounts) remove(blocks [][]byte) {
+func (counts blockCounts) remove(blocks []uint64) {
 	for _, block := range blocks {
-		counts[string(block)]--
-		if counts[string(block)] == 0 {
-			delete(counts, string(block))
+		counts[block]--
+		if counts[block] == 0 {
+			delete(counts, block)
 		}
 	}
 }
 
 // leadingTokens returns the number of tokens in the leading blocks that have a count of at least minCount.
-func (counts blockCounts) leadingTokens(blocks [][]byte, minCount int) int64 {
-	var tokens int64
-	for _, block := range blocks {
-		if counts[string(block)] < minCount {
-			break
-		}
-		tokens += chooserBlockTokens
-	}
-	return tokens
+func (counts blockCounts) leadingTokens(blocks []uint64, minCount int) int64 {
+	// A request that has a block also has all blocks before it, so the counts never rise along a prompt.
+	leadingBlocks := sort.Search(len(blocks), func(i int) bool { return counts[blocks[i]] < minCount })
+	return int64(leadingBlocks) * chooserBlockTokens
 }

@@ -35,6 +35,15 @@ func blockHashes(parent *uint64, tokens []uint32, blockTokens int) [][]byte {
 		return nil
 	}
 	hashes := make([][]byte, 0, len(tokens)/blockTokens)
+	for _, hash := range hashChain(parent, tokens, blockTokens) {
+		hashes = append(hashes, binary.BigEndian.AppendUint64(nil, hash))
+	}
+	return hashes
+}
+
+// hashChain returns the hashes of the full blocks as numbers. blockTokens must be positive.
+func hashChain(parent *uint64, tokens []uint32, blockTokens int) []uint64 {
+	hashes := make([]uint64, 0, len(tokens)/blockTokens)
 	content := make([]byte, 0, 4*min(blockTokens, len(tokens)))
 	for block := range slices.Chunk(tokens, blockTokens) {
 		if len(block) < blockTokens {
@@ -46,11 +55,13 @@ func blockHashes(parent *uint64, tokens []uint32, blockTokens int) [][]byte {
 		}
 		hash := xxh3.HashSeed(content, hashSeed)
 		if parent != nil {
-			pair := binary.LittleEndian.AppendUint64(binary.LittleEndian.AppendUint64(nil, *parent), hash)
-			hash = xxh3.HashSeed(pair, hashSeed)
+			var pair [16]byte
+			binary.LittleEndian.PutUint64(pair[:8], *parent)
+			binary.LittleEndian.PutUint64(pair[8:], hash)
+			hash = xxh3.HashSeed(pair[:], hashSeed)
 		}
-		hashes = append(hashes, binary.BigEndian.AppendUint64(nil, hash))
-		parent = &hash
+		hashes = append(hashes, hash)
+		parent = &hashes[len(hashes)-1]
 	}
 	return hashes
 }

@@ -208,8 +208,9 @@ impl BlockCounts {
 
     /// Returns the number of tokens in the leading blocks that have a count of at least `min_count`.
     fn leading_tokens(&self, blocks: &[u64], min_count: u64) -> u64 {
-        let leading = blocks.iter().take_while(|block| self.0.get(*block).is_some_and(|count| *count >= min_count));
-        (leading.count() * BLOCK_TOKENS) as u64
+        // A request that has a block also has all blocks before it, so the counts never rise along a prompt.
+        let leading = blocks.partition_point(|block| self.0.get(block).is_some_and(|count| *count >= min_count));
+        (leading * BLOCK_TOKENS) as u64
     }
 }
 

@@ -1,13 +1,16 @@
 """Choice of an engine by a lookup and by the gateway's own requests in flight."""
 
+import struct
 import threading
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from types import TracebackType
 
+import xxhash
+
 from prefixd.errors import NoEngineError
-from prefixd.fingerprint import block_hashes
 from prefixd.results import Route
 
 _UNCACHED_WEIGHT = 8
@@ -24,7 +27,7 @@ class _Load:
 
     requests: int = 0
     queued_tokens: int = 0
-    blocks: Counter[bytes] = field(default_factory=Counter)
+    blocks: Counter[int] = field(default_factory=Counter)
     """Number of requests whose prompt has each block."""
     last_choice: int = 0
     """Serial number of the latest choice of this engine; 0 if it was never chosen."""
@@ -51,7 +54,7 @@ class EngineChooser:
         self._engines: list[str] = []
         self._loads: dict[str, _Load] = {}
         # Number of requests past their first token whose prompt has each block.
-        self._decoding_blocks: Counter[bytes] = Counter()
+        self._decoding_blocks: Counter[int] = Counter()
         self._choices = 0
         self.set_engines(engines)
 
@@ -80,11 +83,7 @@ class EngineChooser:
         if route is not None and route.reason == "PREFIX_MATCH":
             matched = {replica.replica_id: replica.matched_tokens for replica in route.replicas}
         prompt_tokens = len(token_ids) or max(matched.values(), default=0)
-        try:
-            blocks = block_hashes(token_ids, _BLOCK_TOKENS)
-        except ValueError:
-            # Prompts come from users, and it is the engine that rejects invalid token ids.
-            blocks = []
+        blocks = _hash_blocks(token_ids)
 
         def missing_tokens(cached_tokens: int) -> int:
             # An engine always computes the last token. With 0, the requests in flight would not count.
@@ -119,7 +118,7 @@ class EngineChooser:
 class InFlightRequest:
     """A request that counts towards the load of its engine until the end of its `with` statement."""
 
-    def __init__(self, engine: str, chooser: EngineChooser, load: _Load, blocks: list[bytes], queued_tokens: int) -> None:
+    def __init__(self, engine: str, chooser: EngineChooser, load: _Load, blocks: list[int], queued_tokens: int) -> None:
         self.engine = engine
         """Replica id of the chosen engine."""
         self._chooser = chooser
@@ -161,19 +160,39 @@ class InFlightRequest:
                 self._load.queued_tokens -= self._queued_tokens
 
 
-def _leading_tokens(blocks: list[bytes], counts: Counter[bytes], min_count: int) -> int:
+def _hash_blocks(token_ids: Sequence[int]) -> list[int]:
+    """Returns a hash for each full block, which also covers all blocks before it.
+
+    These hashes never leave the process, so they are chained in a cheaper way than those of `block_hashes`.
+    """
+    full_tokens = len(token_ids) // _BLOCK_TOKENS * _BLOCK_TOKENS
+    try:
+        # `struct.pack` would copy the token ids once more, to put the format before them.
+        packed = struct.Struct(f"<{full_tokens}I").pack(*token_ids[:full_tokens])
+    except struct.error:
+        # Prompts come from users, and it is the engine that rejects invalid token ids.
+        return []
+    block_bytes = 4 * _BLOCK_TOKENS
+    hashes = []
+    seed = 0
+    for start in range(0, len(packed), block_bytes):
+        seed = xxhash.xxh3_64_intdigest(packed[start : start + block_bytes], seed)
+        hashes.append(seed)
+    return hashes
+
+
+def _leading_tokens(blocks: list[int], counts: Counter[int], min_count: int) -> int:
     """Returns the number of tokens in the leading blocks that have a count of at least `min_count`."""
-    tokens = 0
-    for block in blocks:
-        if counts[block] < min_count:
-            break
-        tokens += _BLOCK_TOKENS
-    return tokens
+    if not blocks or blocks[0] not in counts:
+        return 0
+    # A request that has a block also has all blocks before it, so the counts never rise along a prompt.
+    leading_blocks = bisect_left(blocks, True, key=lambda block: counts.get(block, 0) < min_count)
+    return leading_blocks * _BLOCK_TOKENS
 
 
-def _remove(counts: Counter[bytes], blocks: list[bytes]) -> None:
+def _remove(counts: Counter[int], blocks: list[int]) -> None:
     """Decrements the count of each block, and deletes the counts that reach 0."""
     for block in blocks:
-        counts[block] -= 1
-        if counts[block] == 0:
-            del counts[block]
+        count = counts.pop(block)
+        if count > 1:
+            counts[block] = count - 1

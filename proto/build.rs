@@ -24,7 +24,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .clone()
         .build_client(false)
         .extern_path(".inferencecache.v1alpha1.CacheStateUpdate", "crate::ingest::Report")
-        .extern_path(".inferencecache.v1alpha1.LookupRouteRequest", "crate::lookup_decoder::ReceivedLookup");
+        .extern_path(".inferencecache.v1alpha1.LookupRouteRequest", "crate::lookup_decoder::EncodedLookup")
+        .extern_path(".inferencecache.v1alpha1.LookupPDRouteRequest", "crate::lookup_decoder::EncodedLookup");
     codegen::generate(contract, server, Config::new(), &out.join("server"))?;
 
     // prefixd-api has the stubs of the imported files.

@@ -1,11 +1,14 @@
 //! Decodes updates, events and lookups from any bytes, and applies them to an index. Checks that the index refuses
 //! nothing that the conversion has accepted, that two indexes have the same state, and that lookup responses are valid.
+//! The decoder of lookups must agree with the generated code.
 
 use prefixd_index::command::{Batch, Command, StampedCommand};
 use prefixd_index::delta::Delta;
+use prefixd_index::fingerprint::MAX_MEDIA;
 use prefixd_index::{Index, LookupScratch, RankConfig};
-use prefixd_proto::inferencecache::{CacheEvent, LookupRouteRequest};
+use prefixd_proto::inferencecache::{CacheEvent, LookupPdRouteRequest, LookupRouteRequest};
 use prefixd_proto::ingest::{self, DropCounts, Report};
+use prefixd_proto::lookup_decoder::{LookupDecoder, RouteLookup};
 use prefixd_proto::lookups::{self, LookupReply};
 use prost::Message;
 use std::num::NonZeroU32;
@@ -46,7 +49,7 @@ pub fn run(data: &[u8]) {
                 event.map(Delta::Event).into_iter().collect()
             }
             _ => {
-                if let Ok(request) = LookupRouteRequest::decode(message) {
+                if let Some(request) = decode_lookup(message) {
                     lookup(&one, request);
                 }
                 continue;
@@ -73,9 +76,24 @@ fn updates(message: &[u8], drops: &mut DropCounts) -> Vec<Delta> {
     deltas
 }
 
-fn lookup(index: &Index, message: LookupRouteRequest) {
+/// Decodes the bytes as both kinds of lookup, and compares the results with those of the generated code.
+fn decode_lookup(encoded: &[u8]) -> Option<RouteLookup<'_>> {
+    assert_eq!(LookupDecoder::new(encoded).finish().ok(), LookupPdRouteRequest::decode(encoded).ok());
+
+    let decoded = LookupDecoder::<RouteLookup<'_>>::new(encoded).finish();
+    let expected = LookupRouteRequest::decode(encoded);
+    assert_eq!(decoded.is_ok(), expected.is_ok(), "{decoded:?} {expected:?}");
+    let decoded = decoded.ok()?;
+    let mut expected = expected.ok()?;
+    expected.media.truncate(MAX_MEDIA + 1);
+    assert_eq!(std::mem::take(&mut expected.block_hashes), decoded.block_hashes);
+    assert_eq!(expected, decoded.message);
+    Some(decoded)
+}
+
+fn lookup(index: &Index, RouteLookup { block_hashes, message }: RouteLookup<'_>) {
     let media = lookups::media(&message);
-    let request = lookups::request(&message, &media, 4_096);
+    let request = lookups::request(&message, &block_hashes, &media, 4_096);
     let (config, mut scratch) = (RankConfig::default(), LookupScratch::default());
     let sent = index.view().with_answer(&request, index.time_us(), &config, &mut scratch, &|| false, |answer| {
         LookupReply {

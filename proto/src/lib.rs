@@ -38,7 +38,8 @@ mod generated {
 }
 
 /// Server of the public contract. It receives the messages of ReportCacheState as [`ingest::Report`], which doesn't
-/// decode their entries at once. Its other messages are those of [`inferencecache`].
+/// decode their entries at once, and lookups as [`lookup_decoder::EncodedLookup`]. Its other messages are those of
+/// [`inferencecache`].
 #[expect(clippy::allow_attributes, reason = "generated")]
 pub mod server {
     include!(concat!(env!("OUT_DIR"), "/server/inferencecache.v1alpha1.rs"));

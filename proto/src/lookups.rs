@@ -1,7 +1,6 @@
 //! Conversion of LookupRoute and GetCacheState between messages and types of the index.
 
 use crate::{engines, inferencecache as wire};
-use bytes::Bytes;
 use prefixd_index::fingerprint::{MAX_MEDIA, Media};
 use prefixd_index::{AnswerRef, CacheState, LookupRequest, Prompt, Reason, ScoreRef};
 use std::num::NonZeroU32;
@@ -18,11 +17,14 @@ pub fn media(message: &wire::LookupRouteRequest) -> Vec<Media> {
 
 /// Converts a lookup request. Its prompt is [`Prompt::Untokenized`] if it has more than `max_tokens` token ids, or only
 /// a text; usable token ids are passed in a field of their own. The index ignores the prompt if there are hashes.
-pub fn request<'a>(
+///
+/// The block hashes are a separate argument, because a [`RouteLookup`](crate::lookup_decoder::RouteLookup) borrows them.
+pub fn request<'a, B>(
     message: &'a wire::LookupRouteRequest,
+    block_hashes: &'a [B],
     media: &'a [Media],
     max_tokens: usize,
-) -> LookupRequest<'a, Bytes> {
+) -> LookupRequest<'a, B> {
     let has_too_many_tokens = message.token_ids.len() > max_tokens;
     let has_only_text = message.token_ids.is_empty() && !message.prompt_text.is_empty();
     LookupRequest {
@@ -32,7 +34,7 @@ pub fn request<'a>(
         adapter: &message.adapter_id,
         prefix_hash: &message.prefix_hash,
         prefix_token_count: message.prefix_token_count,
-        block_hashes: &message.block_hashes,
+        block_hashes,
         block_token_counts: &message.block_token_counts,
         token_ids: if has_too_many_tokens { &[] } else { &message.token_ids },
         cache_salt: &message.cache_salt,
@@ -110,6 +112,7 @@ pub fn cache_state(state: CacheState) -> wire::GetCacheStateResponse {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bytes::Bytes;
     use prefixd_index::command::{Batch, Command, StampedCommand};
     use prefixd_index::delta::{Chain, Delta, EngineLoad, EntryGroup, SingleHashes, Stats, Update};
     use prefixd_index::{Index, LookupScratch, RankConfig};
@@ -129,7 +132,7 @@ mod tests {
         ] {
             let message =
                 wire::LookupRouteRequest { token_ids: vec![1; tokens], prompt_text: text.into(), ..Default::default() };
-            let converted = request(&message, &[], 4);
+            let converted = request(&message, &message.block_hashes, &[], 4);
             assert_eq!(converted.token_ids.len(), kept_tokens, "{tokens} {text}");
             assert_eq!(converted.prompt, prompt, "{tokens} {text}");
         }
@@ -148,7 +151,8 @@ mod tests {
         };
         let config = RankConfig::default();
         let mut scratch = LookupScratch::default();
-        index.view().with_answer(&request(&message, &[], 10), NOW_US, &config, &mut scratch, &|| false, |answer| {
+        let lookup = request(&message, &message.block_hashes, &[], 10);
+        index.view().with_answer(&lookup, NOW_US, &config, &mut scratch, &|| false, |answer| {
             LookupReply {
                 answer: Ok(answer),
                 adapter: &message.adapter_id,

@@ -9,7 +9,7 @@ use prefixd_index::{Index, LookupScratch, RankConfig};
 use prefixd_proto::codec::Received;
 use prefixd_proto::inferencecache as wire;
 use prefixd_proto::ingest::{self, DropCounts, Report};
-use prefixd_proto::lookup_decoder::ReceivedLookup;
+use prefixd_proto::lookup_decoder::{LookupDecoder, RouteLookup};
 use prefixd_proto::lookups::{self, LookupReply};
 use prost::Message;
 use rustix::time::{ClockId, clock_gettime};
@@ -264,15 +264,9 @@ impl Measurement {
         for (kind, request) in (LOOKUPS..).zip(requests) {
             let encoded = Bytes::from(request.encode_to_vec());
             let mut answer = || {
-                let message = match ReceivedLookup::decode(encoded.clone()).expect("a valid message") {
-                    ReceivedLookup::Short(message) => message,
-                    ReceivedLookup::Long(mut decoder) => loop {
-                        if let Some(message) = decoder.decode_part().expect("a valid message") {
-                            break message;
-                        }
-                    },
-                };
-                let request = lookups::request(&message, &[], prefixd_index::limits::MAX_LOOKUP_TOKENS);
+                let RouteLookup { block_hashes, message } =
+                    LookupDecoder::new(&encoded).finish().expect("a valid message");
+                let request = lookups::request(&message, &block_hashes, &[], prefixd_index::limits::MAX_LOOKUP_TOKENS);
                 view.with_answer(&request, now_us, &config, &mut scratch, &|| false, |answer| {
                     let (adapter, max_replicas) = (&*message.adapter_id, NonZeroU32::new(message.max_replicas));
                     LookupReply { answer: Ok(answer), adapter, latency_us: 1, max_replicas }.message().encode_to_vec()

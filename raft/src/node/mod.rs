@@ -253,7 +253,7 @@ impl Node {
     pub fn explain(&self, lookup: &LookupRouteRequest) -> ExplainRouteResponse {
         let config = &self.inner.context.config;
         let media = lookups::media(lookup);
-        let request = lookups::request(lookup, &media, config.max_token_ids);
+        let request = lookups::request(lookup, &lookup.block_hashes, &media, config.max_token_ids);
         explanations::response(self.view().explain(&request, self.now_us(), &config.rank))
     }
 

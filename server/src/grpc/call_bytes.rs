@@ -18,7 +18,7 @@ use tonic::Status;
 
 /// Messages up to this size are not charged, so that most lookups don't touch the budget. The limits on concurrent
 /// calls bound them.
-const UNCHARGED_BYTES: usize = 16 << 10;
+pub(super) const UNCHARGED_BYTES: usize = 16 << 10;
 
 /// The memory budget of all calls.
 pub(super) struct ByteBudget {

@@ -3,7 +3,7 @@
 //!
 //! A [`Gate`] is a condition for PREFIX_MATCH. It *refuses* a lookup that doesn't meet it.
 
-use crate::grpc::call_bytes::UnevictableBytes;
+use crate::grpc::call_bytes::{UNCHARGED_BYTES, UnevictableBytes};
 use crate::grpc::caller::Caller;
 use crate::grpc::deadline::{self, LookupTimer};
 use crate::grpc::{CLUSTER_HEADER, GrpcContext};
@@ -11,14 +11,14 @@ use crate::metrics::lookups::LookupOutcome;
 use prefixd_index::limits::RESERVED_TENANT;
 use prefixd_index::{AnswerRef, Gate, LookupRequest, LookupScratch, Prompt, View};
 use prefixd_proto::codec::decode_failed;
-use prefixd_proto::inferencecache::{LookupRouteRequest, LookupRouteResponse};
-use prefixd_proto::lookup_decoder::LookupDecoder;
+use prefixd_proto::inferencecache::LookupRouteResponse;
+use prefixd_proto::lookup_decoder::{EncodedLookup, Lookup, LookupDecoder};
 use prefixd_proto::lookups::LookupReply;
 use std::cell::RefCell;
 use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
-use tonic::Status;
 use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue};
+use tonic::{Request, Status};
 
 thread_local! {
     /// Buffers that the lookups of a thread reuse. A lookup never yields while it borrows them.
@@ -43,25 +43,27 @@ pub(super) struct LookupOptions {
 }
 
 impl GrpcContext {
-    /// Decodes a long message. The thread answers other calls between its parts.
+    /// Decodes a request. The thread answers other calls between the parts of a long message.
     ///
     /// # Errors
     /// INVALID_ARGUMENT for an invalid message; RESOURCE_EXHAUSTED if the caller has used up its share of the
     /// [byte budget](super::call_bytes).
-    pub(super) async fn decode_lookup(
+    pub(super) async fn decode_lookup<'a, L: Lookup<'a>>(
         &self,
-        mut decoder: LookupDecoder,
-        caller: Caller,
-    ) -> Result<LookupRouteRequest, Status> {
-        let _charge = UnevictableBytes::new(self.byte_budget.clone(), caller, decoder.remaining_bytes())?;
-        // Can't fail: the semaphore is never closed.
-        let _permit = self.long_lookup_permits.acquire().await;
-        loop {
-            if let Some(message) = decoder.decode_part().map_err(decode_failed)? {
-                return Ok(message);
+        request: &'a Request<EncodedLookup>,
+    ) -> Result<L, Status> {
+        let EncodedLookup(encoded) = request.get_ref();
+        let mut decoder = LookupDecoder::new(encoded);
+        if encoded.len() > UNCHARGED_BYTES {
+            let caller = Caller::of(request.extensions());
+            let _charge = UnevictableBytes::new(self.byte_budget.clone(), caller, encoded.len())?;
+            // Can't fail: the semaphore is never closed.
+            let _permit = self.long_lookup_permits.acquire().await;
+            while decoder.decode_part().map_err(decode_failed)? {
+                tokio::task::yield_now().await;
             }
-            tokio::task::yield_now().await;
         }
+        decoder.finish().map_err(decode_failed)
     }
 
     /// Runs a lookup. Returns the response and its headers.

@@ -5,14 +5,13 @@ use crate::grpc::deadline::{self, LookupTimer};
 use prefixd_index::LookupRequest;
 use prefixd_index::limits::RESERVED_TENANT;
 use prefixd_tokenizer::TokenizeError;
-use tonic::codegen::Bytes;
 
 impl GrpcContext {
     /// Returns the token ids of a prompt; `None` if the lookup doesn't need them, or the tokenization fails. Expires
     /// the timer if the tokenization takes too long.
     pub(super) async fn tokenize_prompt(
         &self,
-        request: &LookupRequest<'_, Bytes>,
+        request: &LookupRequest<'_, &[u8]>,
         prompt: &str,
         timer: &mut LookupTimer,
     ) -> Option<Vec<u32>> {

@@ -22,7 +22,7 @@ use prefixd_index::{Prompt, Reason};
 use prefixd_net::tls::remote_addr;
 use prefixd_proto::inferencecache as wire;
 use prefixd_proto::ingest::Report;
-use prefixd_proto::lookup_decoder::ReceivedLookup;
+use prefixd_proto::lookup_decoder::{EncodedLookup, RouteLookup};
 use prefixd_proto::server::inference_cache_server::InferenceCache;
 use prefixd_proto::{DRY_RUN_HEADER, lookups};
 use std::num::NonZeroU32;
@@ -110,25 +110,19 @@ impl InferenceCache for InferenceCacheService {
 
     async fn lookup_route(
         &self,
-        request: Request<ReceivedLookup>,
+        request: Request<EncodedLookup>,
     ) -> Result<Response<wire::LookupRouteResponse>, Status> {
         let started = Instant::now();
-        let (metadata, extensions, received) = request.into_parts();
-        // The futures of rare steps are boxed, to keep the future of an ordinary lookup small.
-        let message = match received {
-            ReceivedLookup::Short(message) => message,
-            ReceivedLookup::Long(decoder) => Box::pin(self.0.decode_lookup(decoder, Caller::of(&extensions))).await?,
-        };
-        let request = Request::from_parts(metadata, extensions, message);
-        self.authorize_read(&request, &request.get_ref().tenant_id)?;
+        let RouteLookup { block_hashes, message } = self.0.decode_lookup(&request).await?;
+        self.authorize_read(&request, &message.tenant_id)?;
         let mut timer = LookupTimer::for_request(&request, started);
-        let message = request.get_ref();
+        // The futures of rare steps are boxed, to keep the future of an ordinary lookup small.
         if let Some(ack) = self.0.unsettled_ack(&request) {
             Box::pin(self.0.wait_before_lookup(ack, &message.tenant_id, &mut timer)).await;
         }
 
-        let media = lookups::media(message);
-        let mut lookup = lookups::request(message, &media, MAX_TOKEN_IDS);
+        let media = lookups::media(&message);
+        let mut lookup = lookups::request(&message, &block_hashes, &media, MAX_TOKEN_IDS);
         let mut tokens = None;
         if !message.prompt_text.is_empty() && message.token_ids.is_empty() {
             tokens = Box::pin(self.0.tokenize_prompt(&lookup, &message.prompt_text, &mut timer)).await;
@@ -141,21 +135,22 @@ impl InferenceCache for InferenceCacheService {
         let options = LookupOptions { timer, max_replicas: NonZeroU32::new(message.max_replicas), is_dry_run };
         let (mut response, headers) = self.0.lookup(&lookup, options);
         response.token_ids = tokens.unwrap_or_default();
-        spans::describe_lookup(message, &response);
+        spans::describe_lookup(&message, &response);
         self.lookup_response(response, headers, request.extensions())
     }
 
     async fn lookup_pd_route(
         &self,
-        request: Request<wire::LookupPdRouteRequest>,
+        request: Request<EncodedLookup>,
     ) -> Result<Response<wire::LookupPdRouteResponse>, Status> {
-        self.authorize_read(&request, &request.get_ref().tenant_id)?;
+        let message: wire::LookupPdRouteRequest = self.0.decode_lookup(&request).await?;
+        self.authorize_read(&request, &message.tenant_id)?;
         if let Some(ack) = self.0.unsettled_ack(&request) {
             // This call has no TIMEOUT answer, so it proceeds even if the timer expires.
-            self.0.wait_before_lookup(ack, &request.get_ref().tenant_id, &mut LookupTimer::start()).await;
+            self.0.wait_before_lookup(ack, &message.tenant_id, &mut LookupTimer::start()).await;
         }
         let stale_ms = self.0.node.stale_ms();
-        Ok(with_staleness(Response::new(self.0.pd_route(request.into_inner())), stale_ms))
+        Ok(with_staleness(Response::new(self.0.pd_route(message)), stale_ms))
     }
 
     async fn get_cache_state(

@@ -4,21 +4,33 @@
 use anyhow::{Context, Result};
 use futures::{StreamExt, TryStreamExt};
 use prefixd_client::Client;
+use prefixd_index::fingerprint;
 use prefixd_proto::inferencecache as pb;
 
 /// Number of chains that share their first half.
 const CHAINS_PER_FAMILY: u64 = 16;
 const BLOCK_TOKENS: i32 = 16;
+/// Bits of a token id, for a vocabulary of about 130,000 tokens.
+const TOKEN_BITS: u32 = 17;
 /// Blocks per stream when the index is filled.
 pub const FILL_BLOCKS: u64 = 16_384;
 /// Replicas that are cleared at the same time.
 const CONCURRENT_CLEARS: usize = 16;
 
+/// How a lookup describes its prompt.
+#[derive(Copy, Clone)]
+pub enum PromptForm {
+    /// Block hashes of this many bytes.
+    Hashes(usize),
+    /// Token ids, which the node hashes.
+    TokenIds,
+}
+
 /// Chains of one benchmark.
 pub struct Content {
     tenant: String,
     blocks: u64,
-    hash_bytes: usize,
+    form: PromptForm,
     replicas: u64,
     /// Makes the hashes of two benchmarks differ.
     salt: u64,
@@ -36,10 +48,9 @@ pub fn mix(number: u64) -> u64 {
 
 impl Content {
     /// Creates chains of `blocks` blocks on `replicas` replicas, under a new tenant.
-    pub fn new(blocks: u64, hash_bytes: u64, replicas: u64) -> Self {
+    pub fn new(blocks: u64, form: PromptForm, replicas: u64) -> Self {
         let salt = rand::random();
-        let hash_bytes = usize::try_from(hash_bytes).unwrap_or(8);
-        Self { tenant: format!("bench-{salt:016x}"), blocks, hash_bytes, replicas, salt }
+        Self { tenant: format!("bench-{salt:016x}"), blocks, form, replicas, salt }
     }
 
     /// Returns the tenant.
@@ -57,21 +68,27 @@ impl Content {
         self.blocks
     }
 
-    fn hash(&self, chain: u64, block: u64) -> bytes::Bytes {
+    /// Returns the endless random numbers that make up a block.
+    fn words(&self, chain: u64, block: u64) -> impl Iterator<Item = u64> {
         // Even numbers are families, odd ones are chains. The first half of the blocks belongs to the family.
         let owner = if block < self.blocks / 2 { chain / CHAINS_PER_FAMILY * 2 } else { chain * 2 + 1 };
-        let mut word = mix(self.salt ^ mix(owner.wrapping_mul(GOLDEN_GAMMA) ^ block));
-        let mut hash = Vec::with_capacity(self.hash_bytes.next_multiple_of(8));
-        while hash.len() < self.hash_bytes {
-            hash.extend_from_slice(&word.to_be_bytes());
-            word = mix(word);
-        }
-        hash.truncate(self.hash_bytes);
-        hash.into()
+        let first = mix(self.salt ^ mix(owner.wrapping_mul(GOLDEN_GAMMA) ^ block));
+        std::iter::successors(Some(first), |word| Some(mix(*word)))
+    }
+
+    fn token_ids(&self, chain: u64) -> Vec<u32> {
+        let words = (0..self.blocks).flat_map(|block| self.words(chain, block).take(BLOCK_TOKENS as usize));
+        words.map(|word| (word >> (u64::BITS - TOKEN_BITS)) as u32).collect()
     }
 
     fn hashes(&self, chain: u64) -> Vec<bytes::Bytes> {
-        (0..self.blocks).map(|block| self.hash(chain, block)).collect()
+        let PromptForm::Hashes(hash_bytes) = self.form else {
+            let token_ids = self.token_ids(chain);
+            let hashes = fingerprint::chain(&token_ids, BLOCK_TOKENS as usize);
+            return hashes.map(|hash| fingerprint::to_bytes(hash).to_vec().into()).collect();
+        };
+        let hash_of = |block| self.words(chain, block).flat_map(u64::to_be_bytes).take(hash_bytes).collect();
+        (0..self.blocks).map(hash_of).collect()
     }
 
     fn token_counts(&self) -> Vec<i32> {
@@ -100,14 +117,19 @@ impl Content {
 
     /// Returns the lookup of a chain.
     pub fn lookup(&self, chain: u64) -> pb::LookupRouteRequest {
-        pb::LookupRouteRequest {
+        let mut request = pb::LookupRouteRequest {
             model_id: self.model(),
             tenant_id: self.tenant(),
             hash_scheme: "bench".into(),
-            block_hashes: self.hashes(chain),
-            block_token_counts: self.token_counts(),
             ..Default::default()
+        };
+        if let PromptForm::TokenIds = self.form {
+            request.token_ids = self.token_ids(chain);
+        } else {
+            request.block_hashes = self.hashes(chain);
+            request.block_token_counts = self.token_counts();
         }
+        request
     }
 
     /// Event of one evicted block. No replica holds it.

@@ -9,7 +9,7 @@ use crate::error::usage;
 use crate::print;
 use anyhow::{Context, Result, anyhow};
 use clap::{Subcommand, value_parser};
-use content::Content;
+use content::{Content, PromptForm};
 use futures::{StreamExt, TryStreamExt};
 use load::Load;
 use prefixd_client::Client;
@@ -43,11 +43,14 @@ pub const EXAMPLES: &str = "\
 Examples:
   prefixd bench lookup --seconds 30                           # maximum throughput of lookups
   prefixd bench lookup --rate 5000                            # latency at 5000 lookups per second
+  prefixd bench lookup --token-ids --blocks 2048              # prompts of 32,768 token ids
   prefixd bench mixed --rate 5000 --block-rate 100000 --json  # with reports at the same time
   prefixd bench events --in-flight 32                         # evicted blocks, reported one by one";
 
 /// Maximum streams in flight per connection with --block-rate.
 const MAX_STREAMS: u16 = 64;
+/// Blocks of all chains together, unless --chains is given.
+const DEFAULT_TOTAL_BLOCKS: u64 = 262_144;
 /// Default of --in-flight with --rate.
 const DEFAULT_MAX_LOOKUPS: u16 = 256;
 
@@ -102,12 +105,12 @@ struct Common {
     /// Warm-up time before the measurement, in seconds
     #[arg(long, value_name = "S", default_value_t = 2, value_parser = value_parser!(u64).range(0..=3_600))]
     warmup: u64,
-    /// Blocks per chain
-    #[arg(long, value_name = "N", default_value_t = 64, value_parser = value_parser!(u64).range(2..=4_096))]
+    /// Blocks per chain, of 16 tokens each
+    #[arg(long, value_name = "N", default_value_t = 64, value_parser = value_parser!(u64).range(2..=8_192))]
     blocks: u64,
     /// Bytes per block hash
-    #[arg(long, value_name = "N", default_value_t = 8, value_parser = value_parser!(u64).range(8..=32))]
-    hash_bytes: u64,
+    #[arg(long, value_name = "N", default_value_t = 8, value_parser = value_parser!(u8).range(8..=32))]
+    hash_bytes: u8,
     /// Number of replicas on which the chains are cached
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = value_parser!(u64).range(1..=4_096))]
     replicas: u64,
@@ -121,9 +124,12 @@ struct Common {
 
 #[derive(Debug, clap::Args)]
 struct Lookups {
-    /// Chains to report before the lookups start
-    #[arg(long, value_name = "N", default_value_t = 4_096, value_parser = value_parser!(u64).range(1..=10_000_000))]
-    chains: u64,
+    /// Send token ids instead of block hashes
+    #[arg(long, conflicts_with = "hash_bytes")]
+    token_ids: bool,
+    /// Chains to report before the lookups start [default: 262144 / --blocks]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..=10_000_000))]
+    chains: Option<u64>,
     /// Connections for lookups
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = value_parser!(u16).range(1..=1_024))]
     connections: u16,
@@ -186,6 +192,13 @@ struct Calls {
     events: Option<EventLoad>,
 }
 
+impl Calls {
+    /// Returns the number of chains of `blocks` blocks that are reported for the lookups.
+    fn chains(&self, blocks: u64) -> u64 {
+        self.lookups.as_ref().map_or(0, |lookups| lookups.chains.unwrap_or(DEFAULT_TOTAL_BLOCKS / blocks))
+    }
+}
+
 /// Runs the subcommand.
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let (common, calls) = match args.workload {
@@ -208,14 +221,14 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
 
 /// Fills the index, runs the measurement, and removes the data, also after an interrupt.
 async fn run_workload(common: &Common, client: Client, calls: &Calls) -> Result<Results> {
-    let content = Arc::new(Content::new(common.blocks, common.hash_bytes, common.replicas));
+    let sends_token_ids = calls.lookups.as_ref().is_some_and(|lookups| lookups.token_ids);
+    let form = if sends_token_ids { PromptForm::TokenIds } else { PromptForm::Hashes(common.hash_bytes.into()) };
+    let content = Arc::new(Content::new(common.blocks, form, common.replicas));
     let request = pb::GetCacheStateRequest { model_id: content.model(), tenant_id: content.tenant() };
     let response = client.cache_state(request).await;
     response.map_err(|error| anyhow!(with_next_step_for_own_tenants(&error)))?;
     let load = async {
-        if let Some(lookups) = &calls.lookups {
-            fill(&client, &content, lookups.chains).await?;
-        }
+        fill(&client, &content, calls.chains(common.blocks)).await?;
         measure(common, calls, &content).await
     };
     let outcome = tokio::select! {
@@ -249,13 +262,15 @@ async fn measure(common: &Common, calls: &Calls, content: &Arc<Content>) -> Resu
 }
 
 async fn measure_lookups(common: &Common, calls: &Calls, content: Arc<Content>) -> Result<Option<CallResults>> {
-    let Some(Lookups { chains, connections, rate, in_flight }) = calls.lookups else { return Ok(None) };
+    let Some(Lookups { connections, rate, in_flight, .. }) = calls.lookups else { return Ok(None) };
+    let chains = calls.chains(common.blocks);
     let rate = (rate > 0.0).then_some(rate);
     let in_flight = in_flight.unwrap_or(if rate.is_some() { DEFAULT_MAX_LOOKUPS } else { 1 });
     let look_up = move |client: Client, number: u64| {
         let request = content.lookup(content::mix(number) % chains);
         async move {
-            let is_match = !client.lookup(request).await?.message.replica_scores.is_empty();
+            let scores = client.lookup(request).await?.message.replica_scores;
+            let is_match = scores.iter().any(|score| score.matched_tokens > 0);
             Ok(u64::from(is_match))
         }
     };
@@ -268,7 +283,7 @@ async fn measure_reports(common: &Common, calls: &Calls, content: Arc<Content>) 
     let rate = (block_rate > 0.0).then_some(block_rate / blocks as f64);
     let in_flight = if rate.is_some() { MAX_STREAMS } else { 1 };
     // Starts after the chains for lookups, so that every reported chain is new.
-    let next_chain = Arc::new(AtomicU64::new(calls.lookups.as_ref().map_or(0, |lookups| lookups.chains)));
+    let next_chain = Arc::new(AtomicU64::new(calls.chains(common.blocks)));
     let report = move |client: Client, _| {
         let first = next_chain.fetch_add(updates, Ordering::Relaxed);
         let stream = (first..first + updates).map(|chain| content.update(chain)).collect();

@@ -16,6 +16,7 @@ import time
 import numpy as np
 
 from engines import Engine, each, fingerprints, ids_body, later_blocks, paced, random_hashes, random_tokens, register
+from lookups import measure as measure_lookups
 from nodes import Cluster
 from wire import Http, field
 
@@ -247,7 +248,13 @@ async def restore(args):
         row("  resident memory at its peak", node.memory("VmHWM") / entries, "bytes an entry")
 
 
-SECTIONS = {section.__name__: section for section in (choice, idle, busy, cap, memory, large, disk, restore)}
+async def lookups(args):
+    for match_rule in ("leading-run", "deepest-block"):
+        async for name, cost in measure_lookups(args.binary, match_rule):
+            row(f"{match_rule}: {name}", cost, "ms of CPU")
+
+
+SECTIONS = {section.__name__: section for section in (lookups, choice, idle, busy, cap, memory, large, disk, restore)}
 
 
 async def main():

@@ -14,8 +14,17 @@ pub const SEED: u64 = 1337;
 pub const HASH_BYTES: usize = 8;
 
 /// Hash of the token ids of one block, as little-endian 32-bit words.
-#[cfg_attr(not(debug_assertions), inline)]
+#[cfg_attr(not(debug_assertions), inline(always))]
 pub fn content_hash(block: &[u32]) -> u64 {
+    const USUAL_TOKENS: usize = 16;
+    // With a constant length, the hash needs no copy and no branch.
+    match <[u32; USUAL_TOKENS]>::try_from(block) {
+        Ok(tokens) => xxh3_64_with_seed(tokens.map(u32::to_le_bytes).as_flattened(), SEED),
+        Err(_) => content_hash_of_any_size(block),
+    }
+}
+
+fn content_hash_of_any_size(block: &[u32]) -> u64 {
     const STACK_TOKENS: usize = 64;
     if block.len() <= STACK_TOKENS {
         let mut bytes = [0u8; STACK_TOKENS * 4];
@@ -104,13 +113,18 @@ pub fn can_hash(media: &[Media]) -> bool {
 pub fn prompt_chain(root: Option<u64>, tokens: &[u32], mut media: &[Media], size: usize) -> impl Iterator<Item = u64> {
     let tokens = if size == 0 { &[] } else { tokens };
     let contents = tokens.chunks_exact(size.max(1)).enumerate().map(move |(number, block)| {
-        let start = number * size;
-        media = &media[media.iter().take_while(|item| item.end() <= start).count()..];
-        let overlapping = media.iter().take_while(|item| item.offset < start + size).filter(|item| item.end() > start);
-        overlapping
-            .fold(content_hash(block), |hash, item| with_media(hash, &item.id, item.offset as i64 - start as i64))
+        let content = content_hash(block);
+        if media.is_empty() { content } else { with_overlapping_media(content, number * size, size, &mut media) }
     });
     chain_of_contents(root, contents)
+}
+
+/// Applies the media that overlap the block at token `start`, and drops the media before it.
+#[cold]
+fn with_overlapping_media(content: u64, start: usize, size: usize, media: &mut &[Media]) -> u64 {
+    *media = &media[media.iter().take_while(|item| item.end() <= start).count()..];
+    let overlapping = media.iter().take_while(|item| item.offset < start + size).filter(|item| item.end() > start);
+    overlapping.fold(content, |hash, item| with_media(hash, &item.id, item.offset as i64 - start as i64))
 }
 
 /// Hash that a replica of a hybrid model holds, for each adapter. Chains then match it only up to a [`resume_point`].

@@ -45,7 +45,7 @@ pub use catalog::engines::EngineSummary;
 pub use lookup::aggregates::{CacheState, IndexSummary, LatestStats, ReplicaStatus, ReplicaSummary, ReportedStats};
 pub use lookup::block_size::{BlockSize, BlockSizeConflict, BlockSizeConflicts, BlockSizeSource};
 pub use lookup::config::RankConfig;
-pub use lookup::explanation::{Explanation, InputKind, LookupInput, ReplicaDepth, ReplicaMatch, RunEnd};
+pub use lookup::explanation::{Explanation, InputKind, LookupInput, PromptDepths, ReplicaDepth, ReplicaMatch, RunEnd};
 pub use lookup::heartbeats::NotRegistered;
 pub use lookup::match_rule::MatchRule;
 pub use lookup::matches::{HeldBlocks, Holders};

@@ -33,6 +33,7 @@ pub fn response(explanation: Explanation) -> wire::ExplainRouteResponse {
         registered_block_tokens: explanation.registered_block_tokens.unwrap_or(0),
         reported_block_tokens: explanation.reported_block_tokens.unwrap_or(0),
         gaps: explanation.gaps.into_iter().map(gap_to_wire).collect(),
+        full_quota: explanation.full_quota,
     }
 }
 
@@ -50,6 +51,7 @@ fn replica_to_wire(matched: ReplicaMatch) -> wire::ExplainedReplica {
         RunEnd::Complete => ("complete", 0),
         RunEnd::Missing => ("missing", 0),
         RunEnd::Expired(us) => ("expired", us),
+        RunEnd::NoResumePoint => ("no_resume_point", 0),
         RunEnd::Stopped => ("stopped", 0),
     };
     wire::ExplainedReplica {
@@ -102,6 +104,7 @@ pub fn to_json(response: &wire::ExplainRouteResponse) -> Value {
         "matching_block_tokens": response.matching_block_tokens,
         "registered_block_tokens": response.registered_block_tokens,
         "reported_block_tokens": response.reported_block_tokens,
+        "full_quota": response.full_quota,
         "gaps": response.gaps.iter().map(gap_to_json).collect::<Vec<_>>(),
     })
 }

@@ -9,7 +9,7 @@ const MAX_NAME_CHARS: usize = 100;
 pub(crate) const MAX_LISTED: usize = 5;
 
 /// Returns the first [`MAX_NAME_CHARS`] characters of a name.
-pub(crate) fn shorten(name: &str) -> &str {
+pub fn shorten(name: &str) -> &str {
     match name.char_indices().nth(MAX_NAME_CHARS) {
         Some((end, _)) => &name[..end],
         None => name,

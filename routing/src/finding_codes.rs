@@ -29,9 +29,6 @@ pub const ADDRESS_REFUSED: Code = Code::new("address_refused", "Registered engin
 /// Engines that were added to the default pool take the requests of a configured pool.
 pub const POOL_BYPASSED: Code = Code::new("pool_bypassed", "A pool is bypassed");
 
-/// Sidecars report only for tenants other than the default tenant, which is in use.
-pub const TENANT_MISMATCH: Code = Code::new("tenant_mismatch", "Gateways and sidecars use different tenants");
-
 /// Engines are listed, but the proxy and the ports for gateways are off.
 pub const NO_FRONTEND: Code = Code::new("no_frontend", "No port accepts requests");
 
@@ -46,9 +43,6 @@ pub const SEPARATE_PREFILL_BROKEN: Code = Code::new("separate_prefill_broken", "
 
 /// Many recent requests were refused, or routed without regard to caches.
 pub const BLIND_ROUTING: Code = Code::new("blind_routing", "Requests are not routed by their cache");
-
-/// The engines' hit rate has differed from the predicted rate for several periods.
-pub const HITS_MISPREDICTED: Code = Code::new("hits_mispredicted", "Cache hits differ from the prediction");
 
 /// A local tokenizer produces other token ids than the engine.
 pub const TOKENIZER_MISMATCH: Code = Code::new("tokenizer_mismatch", "A tokenizer differs from the engine's");

@@ -3,16 +3,15 @@
 //! A request arrives at a frontend in [`api`]. The [`router`] parses the body (`request`), identifies its conversation
 //! and blocks (`identify`, with token ids from [`tokenize`]), and looks up the [`engines`] and their cached prefixes.
 //! It then chooses an engine ([`pick`]) in coordination with the other nodes ([`live`]). `response` parses the engine's
-//! response, and [`accuracy`] compares predicted with actual cache hits. The [`journal`] records finished requests.
-//! Operators manage engines through [`admin`].
+//! response, and the [`journal`] records finished requests. Operators manage engines through [`admin`].
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 
-pub mod accuracy;
 pub mod admin;
 pub mod api;
 pub mod engines;
 pub mod finding_codes;
+mod hit_counts;
 mod identify;
 mod index_view;
 pub mod journal;

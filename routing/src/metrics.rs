@@ -1,7 +1,7 @@
 //! Metrics of the router. See docs/metrics.md.
 
 use crate::Reason;
-use crate::accuracy::HitCounts;
+use crate::hit_counts::HitCounts;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};

@@ -86,5 +86,11 @@ pub const RANKS_UNHEARD: Code = Code::new("ranks_unheard", "Some ranks of an eng
 /// Matches end at a block that the index lacks, although it has later blocks.
 pub const BLOCKS_MISSING: Code = Code::new("blocks_missing", "Missing blocks hide cached prompts");
 
+/// Most lookups name a tenant, model, hash scheme or adapter that no producer reports.
+pub const NAMES_UNKNOWN: Code = Code::new("names_unknown", "Gateways and producers use different names");
+
+/// The engines of a model find far more in their caches than its lookups find in the index.
+pub const HITS_MISSED: Code = Code::new("hits_missed", "Lookups miss what the engines have cached");
+
 /// The OTLP collector fails or is slow, or the exporter's configuration is invalid.
 pub const TRACES_LOST: Code = Code::new("traces_lost", "Traces are lost");

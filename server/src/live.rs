@@ -2,14 +2,14 @@
 //! replicated state.
 //!
 //! The index service shares the heartbeats of registered engines, which carry their load and show that they are alive.
-//! It also shares the [gaps](crate::gaps) that a node finds in its lookups.
+//! It also shares the findings in a node's [sampled lookups](crate::lookup_samples).
 //!
 //! A node subscribes to each peer. The peer sends a snapshot of its state, then the message `Synced`, and then updates.
 //! An extension adds its own messages to the same streams. `live.proto` defines the messages, and a *frame* is one
 //! encoded message. In an upgrade, the old process (the *predecessor*) sends such a stream to its *successor*.
 
-use crate::gaps::Gaps;
 use crate::health::{HealthSampler, SAMPLE_INTERVAL};
+use crate::lookup_samples::{LookupSamples, Sample};
 use crate::recent_lookups::RecentLookups;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -17,9 +17,10 @@ use prefixd_net::BoxError;
 use prefixd_net::links::{Frames, Links, Members, SharedState, Subscription, Transport, merge};
 use prefixd_net::outbox::Outbox;
 use prefixd_proto::engine::HeartbeatRequest;
-use prefixd_proto::engines;
+use prefixd_proto::finding::Finding;
 use prefixd_proto::live::index_update::Kind;
 use prefixd_proto::live::{Heartbeat, IndexUpdate, Synced};
+use prefixd_proto::{admin, engines};
 use prefixd_raft::Node;
 use prost::{DecodeError, Message};
 use std::sync::Arc;
@@ -34,16 +35,16 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_CLOCK_SKEW: Duration = Duration::from_millis(500);
 /// Time limit for updating the cluster time.
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval at which old lookups expire and gaps are shared.
+/// Interval at which old lookups expire and samples are evaluated.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The live state of the index service: the heartbeats of engines, the recent lookups and their gaps.
+/// The live state of the index service: the heartbeats of engines, the recent lookups and their samples.
 pub(crate) struct IndexLiveState {
     node: Node,
     health: Arc<HealthSampler>,
     outbox: Outbox,
     pub(crate) recent_lookups: Arc<RecentLookups>,
-    pub(crate) gaps: Arc<Gaps>,
+    pub(crate) samples: LookupSamples,
 }
 
 impl IndexLiveState {
@@ -53,19 +54,19 @@ impl IndexLiveState {
             health,
             outbox: Outbox::new(OUTBOX_BYTES),
             recent_lookups: Arc::new(lookups),
-            gaps: Arc::default(),
+            samples: LookupSamples::default(),
         })
     }
 
-    /// Forgets old lookups, and shares the notable gaps of this node with its peers. Never returns.
-    pub(crate) async fn expire_lookups_and_share_gaps(self: Arc<Self>) {
+    /// Forgets old lookups, passes new samples to `evaluate`, and shares its findings with the peers. Never returns.
+    pub(crate) async fn maintain(self: Arc<Self>, mut evaluate: impl FnMut(Vec<Sample>, &Node) -> Vec<Finding>) {
         loop {
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
-            let now = Instant::now();
-            self.recent_lookups.expire(now);
-            for notable in self.gaps.evaluate(now) {
-                self.outbox.publish(|| encode(Kind::Gaps(notable.clone())));
-                self.gaps.add_notable(notable, now);
+            self.recent_lookups.expire(Instant::now());
+            for finding in evaluate(self.samples.take(), &self.node) {
+                let message = admin::Finding::from(finding.clone());
+                self.outbox.publish(|| encode(Kind::LookupFinding(message.encode_to_vec())));
+                self.samples.add_finding(finding);
             }
         }
     }
@@ -102,7 +103,7 @@ impl IndexLiveState {
         view.record_heartbeat(&id, heartbeat).is_ok()
     }
 
-    /// Records the heartbeat or the gaps in a frame of another process. Returns true if the frame is `Synced`, as
+    /// Records the heartbeat or the finding in a frame of another process. Returns true if the frame is `Synced`, as
     /// [`Subscription::receive`] requires.
     fn receive(&self, frame: Bytes) -> Result<bool, DecodeError> {
         let update = IndexUpdate::decode(frame)?;
@@ -110,7 +111,7 @@ impl IndexLiveState {
             Some(Kind::Synced(_)) => return Ok(true),
             // The heartbeats of other processes aren't published again, so the result doesn't matter.
             Some(Kind::Heartbeat(message)) => _ = self.apply_heartbeat(&message),
-            Some(Kind::Gaps(gaps)) => self.gaps.add_notable(gaps, Instant::now()),
+            Some(Kind::LookupFinding(encoded)) => self.samples.add_finding(admin::Finding::decode(&*encoded)?.into()),
             None => {}
         }
         Ok(false)

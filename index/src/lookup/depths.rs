@@ -1,10 +1,11 @@
 //! Compares the match of each replica with the deepest block of the prompt that the replica holds. A deeper block is
 //! direct evidence that the index lacks blocks before it.
 
+use crate::limits::is_valid_hash;
 use crate::lookup::config::LookupRules;
-use crate::lookup::explanation::ReplicaDepth;
+use crate::lookup::explanation::{PromptDepths, ReplicaDepth};
 use crate::lookup::match_rule::{is_registered, of_slot};
-use crate::lookup::resolve::{LookupKeys, resolve};
+use crate::lookup::resolve::{LookupKeys, needs_block_size, resolve};
 use crate::lookup::scope_cache::{ResolvedNames, resolve_names};
 use crate::lookup::scratch::SHARED_READER_SLOT_HINT;
 use crate::lookup::search::{PartitionProbe, Search};
@@ -12,10 +13,10 @@ use crate::store::work_limit::WorkLimit;
 use std::sync::Arc;
 
 impl<B: AsRef<[u8]>> Search<'_, '_, B> {
-    /// Returns the match and the deepest block of each active replica that holds any block of the prompt. A request
-    /// that is refused or has only a single hash has no depths.
-    pub(crate) fn depths(&self) -> Vec<ReplicaDepth> {
-        let mut depths = Vec::new();
+    /// Returns how much of the prompt the active replicas hold, whatever the tenant's thresholds are. The result is
+    /// empty for a request that is refused.
+    pub(crate) fn depths(&self) -> PromptDepths {
+        let mut depths = PromptDepths::default();
         let Some(names) = resolve_names(self.tables, self.request) else { return depths };
         if names.domain.tenant.is_reserved {
             return depths;
@@ -26,17 +27,22 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             // The sizes ascend, and a prompt that fills no block of this size fills no larger block either.
             let Ok(resolved) = resolve(self.request, &rules, Some(block_size), &mut fingerprints) else { break };
             match resolved.keys {
-                // The hashes of the request are the same for all block sizes.
-                LookupKeys::Chain { hashes, .. } => return self.depths_in(hashes, &names),
-                LookupKeys::ComputedChain { hashes, .. } => depths.extend(self.depths_in(hashes, &names)),
-                LookupKeys::Exact(_) => break,
+                LookupKeys::Chain { hashes, .. } => self.add_depths(hashes, &names, &mut depths),
+                LookupKeys::ComputedChain { hashes, .. } => self.add_depths(hashes, &names, &mut depths),
+                LookupKeys::Exact(hash) => self.add_depths(&[hash], &names, &mut depths),
+            }
+            // The request's own hashes are the same for all block sizes.
+            if !needs_block_size(self.request, &rules) {
+                break;
             }
         }
         depths
     }
 
-    fn depths_in(&self, hashes: &[impl AsRef<[u8]>], names: &ResolvedNames) -> Vec<ReplicaDepth> {
-        let Some(PartitionProbe { probe, .. }) = self.partition_probe(names) else { return Vec::new() };
+    fn add_depths(&self, hashes: &[impl AsRef<[u8]>], names: &ResolvedNames, depths: &mut PromptDepths) {
+        let Some(last_hash) = hashes.last().map(AsRef::as_ref).filter(|hash| is_valid_hash(hash)) else { return };
+        depths.last_hashes.push(last_hash.to_vec());
+        let Some(PartitionProbe { probe, .. }) = self.partition_probe(names) else { return };
         let store = &self.tables.store;
         let _pin = store.readers.pin(SHARED_READER_SLOT_HINT);
         let slots = names.directory.slots.load();
@@ -46,16 +52,16 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let mut matches = Vec::new();
         self.config.match_rule.find(&probe, store, hashes, &mut matches, self.is_interrupted);
 
-        let mut depths = Vec::new();
         for block in deepest {
             let Some(replica) = slots.get(block.slot) else { continue };
-            depths.push(ReplicaDepth {
+            let matched_blocks = of_slot(&matches, block.slot).map_or(0, |found| found.depth);
+            depths.matched_share = depths.matched_share.max(f64::from(matched_blocks) / hashes.len() as f64);
+            depths.replicas.push(ReplicaDepth {
                 replica: Arc::clone(&replica.name),
                 is_registered: is_registered(&block),
-                matched_blocks: of_slot(&matches, block.slot).map_or(0, |found| found.depth),
+                matched_blocks,
                 deepest_block: block.depth,
             });
         }
-        depths
     }
 }

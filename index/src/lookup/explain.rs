@@ -29,6 +29,8 @@ const MAX_REPLICAS: usize = 4_096;
 const MAX_LISTED: usize = 20;
 /// Largest block size that is tried for token ids without a match.
 const MAX_BLOCK_TOKENS: usize = 2_048;
+/// A quota counts as reached from this share, because engines remove entries between the quota's evictions.
+const FULL_QUOTA_SHARE: f64 = 0.9;
 
 impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     /// Runs the lookup and explains it.
@@ -44,9 +46,19 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         })
     }
 
+    /// Implements [`crate::View::unknown_name`].
+    pub(crate) fn unknown_name(&self) -> Option<Gate> {
+        if let Some(gate) = self.name_without_entries() {
+            let has_engine = !self.tables.engines.load().of_scope(self.scope_names()).is_empty();
+            return (!has_engine).then_some(gate);
+        }
+        let names = resolve_names(self.tables, self.request)?;
+        names.partition.is_none().then_some(Gate::UnknownAdapter)
+    }
+
     /// Returns the replicas that hold a block beyond the end of their match, the deepest first.
     fn deepest_gaps(&self) -> Vec<ReplicaDepth> {
-        let mut gaps = self.depths();
+        let mut gaps = self.depths().replicas;
         gaps.retain(ReplicaDepth::has_gap);
         gaps.sort_by_key(|gap| std::cmp::Reverse(gap.deepest_block));
         gaps.truncate(MAX_LISTED);
@@ -72,6 +84,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             reported_block_tokens: names.and_then(|names| names.scope.most_common_block_size()),
             matching_block_tokens: None,
             gaps,
+            full_quota: full_quota(self.tables, self.request.tenant),
         }
     }
 
@@ -86,7 +99,10 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             if let Some(first) = keys.first() {
                 explanation.known_elsewhere = known_elsewhere(self.tables, self.request, first);
             }
-            explanation.matching_block_tokens = self.matching_block_tokens(trace.query, rules);
+            // A listed replica holds the first block, so the block size is right.
+            if explanation.replicas.is_empty() {
+                explanation.matching_block_tokens = self.matching_block_tokens(trace.query, rules);
+            }
         }
     }
 
@@ -106,7 +122,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let mut holders =
             BlockHolders { tables: self.tables, probe: including_expired, keys, by_block: BTreeMap::new() };
 
-        let matches = holders.matches_including_expired(&trace.ranking.matches, freshness);
+        let matches = holders.with_empty_matches(&trace.ranking.matches);
         let mut replicas = Vec::new();
         for found in &matches {
             let Some(replica) = slots.get_including_hidden(found.slot) else { continue };
@@ -119,8 +135,13 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
 
         let mut shortest_first: Vec<_> = replicas.iter_mut().collect();
         shortest_first.sort_by_key(|(_, replica)| replica.matched_blocks);
+        let mut hybrid = Vec::new();
+        probe.exact(&self.tables.store, &fingerprint::to_bytes(fingerprint::HYBRID_MARKER), &mut hybrid);
         for (slot, replica) in shortest_first {
             holders.explain_end(*slot, replica, freshness);
+            if replica.end == RunEnd::Stopped && of_slot(&hybrid, *slot).is_some() {
+                replica.end = RunEnd::NoResumePoint;
+            }
         }
         replicas.into_iter().map(|(_, replica)| replica).collect()
     }
@@ -242,12 +263,11 @@ impl<B: AsRef<[u8]>> BlockHolders<'_, '_, B> {
         of_slot(self.of_block(block), slot)
     }
 
-    /// Returns `matches`, followed by an empty match for each other replica whose first block has expired.
-    fn matches_including_expired(&mut self, matches: &[Match], freshness: &Freshness) -> Vec<Match> {
+    /// Returns `matches`, followed by an empty match for each other replica that holds or held the first block.
+    fn with_empty_matches(&mut self, matches: &[Match]) -> Vec<Match> {
         let mut all = matches.to_vec();
         for holder in self.of_block(0) {
-            let has_expired = freshness.time_since_expiry_us(holder.seen_us).is_some();
-            if has_expired && of_slot(matches, holder.slot).is_none() {
+            if of_slot(matches, holder.slot).is_none() {
                 all.push(Match { depth: 0, tokens: 0, ..*holder });
             }
         }
@@ -270,8 +290,15 @@ impl<B: AsRef<[u8]>> BlockHolders<'_, '_, B> {
     }
 }
 
+/// Implements [`crate::View::full_quota`].
+pub(crate) fn full_quota(tables: &Tables, tenant: &str) -> Option<u64> {
+    let quota = *tables.settings.load().policies.quotas.get(tenant)?;
+    let prefixes = tables.tenant(tenant, &tables.names.guard()).map_or(0, |tenant| tenant.prefixes.get());
+    (prefixes as f64 >= FULL_QUOTA_SHARE * quota as f64).then_some(quota)
+}
+
 /// Suggests alternatives for the missing or unknown name that `gate` refused: the names that have entries.
-fn known_names<B>(tables: &Tables, request: &LookupRequest<'_, B>, gate: Gate) -> Vec<Arc<str>> {
+pub(crate) fn known_names<B>(tables: &Tables, request: &LookupRequest<'_, B>, gate: Gate) -> Vec<Arc<str>> {
     let guard = tables.names.guard();
     let domain = tables.domain(request.tenant, request.model, &guard);
     let siblings = match gate {

@@ -40,6 +40,19 @@ pub struct Explanation {
     pub matching_block_tokens: Option<u32>,
     /// Replicas that hold a block beyond their match, the deepest first. At most 20.
     pub gaps: Vec<ReplicaDepth>,
+    /// The tenant's quota in prefixes, if the tenant has [reached it](crate::View::full_quota).
+    pub full_quota: Option<u64>,
+}
+
+/// How much of a prompt the index holds.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct PromptDepths {
+    /// The active replicas that hold any block of the prompt.
+    pub replicas: Vec<ReplicaDepth>,
+    /// Share of the prompt's blocks in the longest match, from 0 to 1.
+    pub matched_share: f64,
+    /// Hash of the prompt's last full block, for each block size.
+    pub last_hashes: Vec<Vec<u8>>,
 }
 
 /// How much of a chain a replica matches, and how deep its entries reach.
@@ -124,6 +137,8 @@ pub enum RunEnd {
     Missing,
     /// The next block expired this many microseconds ago.
     Expired(u64),
+    /// The replica holds the next block, but its hybrid model can't resume the prompt at any later block.
+    NoResumePoint,
     /// The lookup stopped at a repeated hash, or at its limit of work.
     Stopped,
 }

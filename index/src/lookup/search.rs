@@ -410,7 +410,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     }
 
     /// Returns the gate for the first of the request's tenant, model and hash scheme that has no entries.
-    fn name_without_entries(&self) -> Option<Gate> {
+    pub(crate) fn name_without_entries(&self) -> Option<Gate> {
         let guard = &self.tables.names.guard();
         let LookupRequest { tenant, model, scheme, .. } = *self.request;
         if self.tables.tenant(tenant, guard).is_none_or(|tenant| tenant.entries.get() == 0) {

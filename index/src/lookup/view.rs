@@ -12,9 +12,11 @@ use crate::limits::RESERVED_TENANT;
 use crate::lookup::aggregates::{self, CacheState, IndexSummary, ReplicaStatus, ReportedStats};
 use crate::lookup::block_size::{self, BlockSize, BlockSizeConflict, BlockSizeConflicts};
 use crate::lookup::config::{LookupRules, RankConfig};
-use crate::lookup::explanation::{Explanation, ReplicaDepth};
+use crate::lookup::explain;
+use crate::lookup::explanation::{Explanation, PromptDepths};
 use crate::lookup::heartbeats::{self, NotRegistered};
 use crate::lookup::matches::{self, Holders};
+use crate::lookup::reason::Gate;
 use crate::lookup::request::{LookupAnswer, LookupRequest};
 use crate::lookup::resolve;
 use crate::lookup::response::AnswerRef;
@@ -103,8 +105,24 @@ impl View {
         request: &LookupRequest<'_, B>,
         now_us: u64,
         config: &RankConfig,
-    ) -> Vec<ReplicaDepth> {
+    ) -> PromptDepths {
         self.with_search(request, now_us, config, |search| search.depths())
+    }
+
+    /// Returns the gate for the first of a request's tenant, model, hash scheme and adapter that no producer reports.
+    /// The names of a registered engine count as reported, even if the engine is inactive or has no entries.
+    pub fn unknown_name(&self, request: &LookupRequest<'_, &[u8]>) -> Option<Gate> {
+        self.with_search(request, self.status().time_us, &RankConfig::default(), |search| search.unknown_name())
+    }
+
+    /// Returns up to 20 names with entries that could replace an [unknown name](Self::unknown_name). Scans all names.
+    pub fn known_names(&self, request: &LookupRequest<'_, &[u8]>, gate: Gate) -> Vec<Arc<str>> {
+        explain::known_names(&self.tables, request, gate)
+    }
+
+    /// Returns a tenant's quota in prefixes, if the tenant uses at least 90% of it.
+    pub fn full_quota(&self, tenant: &str) -> Option<u64> {
+        explain::full_quota(&self.tables, tenant)
     }
 
     /// Calls `on_result` with the replicas that hold the first blocks of the request's chain. A request without a chain

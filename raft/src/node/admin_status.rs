@@ -74,7 +74,6 @@ impl Node {
             let fix = "";
             findings.push(Finding::new(Severity::NotReady, codes::NODE_REMOVED, reason, fix));
         }
-        // Failing calls come last, because the findings above may be their causes.
         let outcomes = self.inner.health.outcomes.lock().clone();
         findings.extend(outcomes.findings(&self.inner.context));
         findings
@@ -113,11 +112,8 @@ impl Node {
             if !view.has_replica(&entry.engine.registration.id) {
                 counts.total += 1;
             }
-            match entry.state.status {
-                EngineStatus::Active if entry.conflict.is_some() => counts.conflicting += 1,
-                EngineStatus::Active => {}
-                EngineStatus::Silent => counts.silent += 1,
-                EngineStatus::Leaving => counts.leaving += 1,
+            if entry.state.status != EngineStatus::Active {
+                counts.inactive += 1;
             }
         }
         counts

@@ -17,6 +17,7 @@ use prefixd_routing::admin::EngineAdmin;
 use prefixd_routing::engines::config::DefinedPools;
 use prefixd_routing::journal::RECENT;
 use prefixd_routing::router::{Router, UnregisteredReplica};
+use prefixd_server::advice::traffic::unknown_tenant;
 use prefixd_server::config::Config;
 use prefixd_server::config::credentials::read_authorization;
 use prefixd_server::extension::{Extension, PromptKind, UpgradeStatus};
@@ -54,6 +55,13 @@ pub(crate) struct RouterService {
 impl Extension for RouterService {
     fn findings(&self) -> Vec<Finding> {
         let mut findings = self.pods.findings();
+        if let Some(tenant) = self.router.default_tenant_without_producers() {
+            findings.extend(unknown_tenant(
+                "the router's requests (--default-tenant)",
+                &tenant,
+                &self.router.index().view,
+            ));
+        }
         findings.extend(self.router.findings());
         if let Some(finding) = &self.missing_frontend
             && !self.router.may_serve_lookups()

@@ -4,7 +4,6 @@ pub(super) mod features;
 mod polling;
 mod tiers;
 
-use crate::accuracy::HitCounts;
 use crate::engines::backoff::Backoff;
 use crate::engines::discovery::Discovered;
 use crate::engines::failures::{Blame, Failures, Outcomes};
@@ -13,6 +12,7 @@ use crate::engines::load::{Load, RankLoad};
 use crate::engines::probe::{NoModels, Probe};
 use crate::engines::service::Service;
 use crate::engines::slot_queue::SlotQueue;
+use crate::hit_counts::HitCounts;
 use crate::pick::{LoadReport, Reading};
 use features::Features;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
@@ -104,7 +104,6 @@ struct State {
     features: Features,
     tokenizations_in_flight: usize,
     tokenizer_backoff: TokenizerBackoff,
-    hit_counts: HitCounts,
 }
 
 /// How an engine whose first rank isn't 0 wants its ranks to be named in a request.
@@ -466,10 +465,8 @@ impl Engine {
         if state.kind.profile().reports_hit_rate {
             return None;
         }
-        let counted = HitCounts { queried, found, ..HitCounts::default() };
         state.load.observed.add(queried, found);
-        state.hit_counts += counted;
-        Some(counted)
+        Some(HitCounts { queried, found, ..HitCounts::default() })
     }
 
     /// The hit rate according to [`Engine::record_usage`].
@@ -598,16 +595,6 @@ impl Engine {
 
     pub(crate) fn record_failed_tokenization(&self) {
         self.state.lock().tokenizer_backoff.start();
-    }
-
-    /// Adds predicted or reported cache hits.
-    pub(crate) fn add_hit_counts(&self, more: HitCounts) {
-        self.state.lock().hit_counts += more;
-    }
-
-    /// Returns the sum since the last call.
-    pub(super) fn take_hit_counts(&self) -> HitCounts {
-        std::mem::take(&mut self.state.lock().hit_counts)
     }
 
     /// Reads the health page now, to find out whether the engine has survived a request.

@@ -1,8 +1,8 @@
 //! The load of an engine's data-parallel ranks, read from its metrics. KV events are not required.
 
-use crate::accuracy::HitCounts;
 use crate::engines::health::Activity;
 use crate::engines::pulls::Puller;
+use crate::hit_counts::HitCounts;
 use crate::pick::{LoadReport, Reading, WorkCounters};
 use prefixd_kinds::metrics::{Metrics, RankMetrics};
 use std::collections::BTreeMap;

@@ -1,7 +1,6 @@
 //! The routing state of one tenant and its engines. No state is shared between tenants.
 
 use crate::ReadIndex;
-use crate::accuracy::Accuracy;
 use crate::engines::client_keys::ClientKeys;
 use crate::engines::config::{DEFAULT_POOL, EngineConfig};
 use crate::engines::inventory::{Inventory, Pools};
@@ -36,7 +35,6 @@ pub(crate) struct Tenant {
     /// The work of all replicas of the tenant, so that a replica in several pools has one queue.
     pub(crate) ledger: Mutex<Ledger>,
     pub(crate) responses: StoredResponses,
-    pub(crate) accuracy: Mutex<Accuracy>,
     /// Client for the calls that requests wait for.
     pub(crate) client: HttpClient,
     /// Retries that the proxy may still make.
@@ -67,7 +65,6 @@ impl Tenant {
             client_keys: ClientKeys::default(),
             ledger: Mutex::new(Ledger::new(config.tuning, config.memory.reservation_bytes())),
             responses: StoredResponses::new(config.memory.stored_response_bytes()),
-            accuracy: Mutex::default(),
             client: HttpClient::default(),
             retries: RetryBudgets::default(),
             failed_deliveries: FailedDeliveries::default(),

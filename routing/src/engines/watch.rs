@@ -1,6 +1,5 @@
 //! The task that keeps the knowledge of a tenant's engines current.
 
-use crate::accuracy::PERIOD;
 use crate::engines::engine::Engine;
 use crate::engines::health::Condition;
 use crate::engines::role_problems::ProblemLog;
@@ -46,7 +45,6 @@ pub(super) async fn watch(
     let poll = async {
         let client = HttpClient::default();
         let mut running = JoinSet::new();
-        let mut period_started = Instant::now();
         while !is_done() {
             while running.try_join_next().is_some() {}
             tenant.maintain();
@@ -59,11 +57,6 @@ pub(super) async fn watch(
                 running.spawn(probe(Arc::clone(&tenant), Arc::clone(engine), client.clone(), Arc::clone(&metrics)));
             }
             start_canaries(&engines, &client, &mut running);
-            if period_started.elapsed() >= PERIOD {
-                period_started = Instant::now();
-                let periods = engines.iter().map(|engine| (engine.base_model(), engine.take_hit_counts()));
-                tenant.accuracy.lock().add_period(periods.filter_map(|(model, period)| Some((model?, period))));
-            }
             tokio::time::sleep(TICK).await;
         }
     };

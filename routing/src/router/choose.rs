@@ -1,8 +1,8 @@
 //! The steps from a request to its route.
 
-use crate::accuracy::HitCounts;
 use crate::engines::filter::{Confidence, Filters, Replicas, Subset};
 use crate::engines::large_pool::PoolKey;
+use crate::hit_counts::HitCounts;
 use crate::identify::PromptBlocks;
 use crate::journal::bounded;
 use crate::metrics::{InFlight, TokenKind};
@@ -409,7 +409,6 @@ impl Router {
             let estimated = if route.is_estimate { asked } else { 0.0 };
             let tokens = HitCounts { asked, predicted: route.cached_tokens.into(), estimated, ..HitCounts::default() };
             self.metrics.add(tokens);
-            route.computing().engine.add_hit_counts(tokens);
         }
         self.metrics.prompt_tokens(TokenKind::BestCached).inc_by(route.best_cached_tokens.into());
         let key = (route.replica.model_name().cloned().unwrap_or_default(), Arc::clone(&route.replica.id));

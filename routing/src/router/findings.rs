@@ -8,7 +8,6 @@ use crate::engines::tenant::Tenant;
 use crate::finding_codes as codes;
 use crate::router::{PoolDemand, Router};
 use crate::tokenize::check::TokenizerState;
-use prefixd_index::engine::EngineStatus;
 use prefixd_proto::finding::{Finding, Severity};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,13 +29,11 @@ impl Router {
         findings.extend(self.demands().iter().filter_map(PoolDemand::finding).take(MAX_NAMES));
         findings.extend(self.journal.waits().into_iter().take(MAX_NAMES));
         findings.extend(tenants.iter().filter_map(|tenant| tenant.inventory.unresolved_host()));
-        findings.extend(self.other_tenants());
         findings.extend(self.failing_engines());
         findings.extend(tenants.iter().flat_map(|tenant| tenant.role_problems().findings()));
         findings.extend(self.blind_requests());
         for tenant in &tenants {
             let pools = tenant.pools();
-            findings.extend(tenant.accuracy.lock().findings());
             findings.extend(drained_models(&pools));
             findings.extend(bypassed_pool(&pools));
             findings.extend(refused_key(&pools, self.pools.config().separates_tenants));
@@ -50,20 +47,11 @@ impl Router {
         findings
     }
 
-    /// Reports that gateways ask for a tenant for which no sidecar reports, while sidecars report for others.
-    fn other_tenants(&self) -> Option<Finding> {
-        let own = self.pools.tenants().into_iter().find(|tenant| tenant.is_default_tenant())?;
-        own.used_at.lock().filter(|at| at.elapsed() < IN_USE)?;
-        let engines =
-            self.index().view.engines().into_iter().filter(|engine| engine.state.status == EngineStatus::Active);
-        let tenants: BTreeSet<String> = engines.map(|engine| engine.engine.registration.id.tenant).collect();
-        if tenants.is_empty() || tenants.contains(&*own.name) {
-            return None;
-        }
-        let others = some_of(tenants.into_iter().collect());
-        let problem = format!("gateways are served as the tenant {}, but sidecars report only for {others}", own.name);
-        let fix = "give --default-tenant and the sidecars' --tenant the same name";
-        Some(Finding::new(Severity::Degraded, codes::TENANT_MISMATCH, problem, fix))
+    /// Returns the default tenant if it receives requests, but has no registered engine.
+    pub fn default_tenant_without_producers(&self) -> Option<String> {
+        let tenant = self.pools.tenants().into_iter().find(|tenant| tenant.is_default_tenant())?;
+        let is_in_use = tenant.used_at.lock().is_some_and(|at| at.elapsed() < IN_USE);
+        (is_in_use && tenant.pools().registered.is_empty()).then(|| tenant.name.to_string())
     }
 
     /// Names the engines that fail, unless they seem to have been shut down: their sidecars have gone too.

@@ -184,7 +184,7 @@ impl Router {
     }
 
     /// The index and the cluster time.
-    pub(crate) fn index(&self) -> IndexView {
+    pub fn index(&self) -> IndexView {
         (self.index)()
     }
 

@@ -1,13 +1,14 @@
 //! Assembles the *findings*, the current problems that the status, the overview, the doctor and the metrics show.
 //!
-//! A node sends some findings in its status. This module derives the others from the list of members and from the
-//! counts of the engines. A voter is *missing* if it doesn't answer, and an engine is *silent* if it no longer reports.
-//! A *public* finding is also shown to callers without a token. `status` is always the status of the queried node.
+//! A node sends some findings in its status. This module derives the others from the list of members. A voter is
+//! *missing* if it doesn't answer. A *public* finding is also shown to callers without a token. `status` is always the
+//! status of the queried node.
 
 use crate::finding_codes as codes;
 use prefixd_proto::admin::{EngineCounts, ListMembersResponse, MemberStatus, StatusResponse};
-use prefixd_proto::finding::{Finding, Severity};
+use prefixd_proto::finding::{Code, Finding, Severity};
 use prefixd_raft::UNKNOWN_STALE_MS;
+use prefixd_raft::finding_codes::{CALLS_FAILING, LOOKUPS_FAILING, REPORTS_FAILING};
 use std::cmp::Reverse;
 use std::time::Duration;
 
@@ -19,20 +20,25 @@ const STALLED_WRITE: Duration = Duration::from_secs(1);
 pub const BEHIND_MS: u64 = 5_000;
 /// The fix of a finding that has no advice beyond its problem. Protobuf and JSON both carry it as an empty string.
 pub(crate) const NO_FIX: &str = "";
+/// The findings that describe only an effect, whose cause may be another finding.
+const SYMPTOMS: [Code; 5] = [LOOKUPS_FAILING, REPORTS_FAILING, CALLS_FAILING, codes::NAMES_UNKNOWN, codes::HITS_MISSED];
 
-/// Returns all findings of the node with this `status`, the worst first. Among findings of equal severity, those of
-/// the cluster come first, and those of the engines' reports last.
+/// Returns all findings of the node with this `status`, the most important first: the causes of an outage, and then
+/// all others by severity. Among findings of equal severity, those of the cluster come first, and symptoms last.
 pub fn all(status: &StatusResponse, list: &ListMembersResponse) -> Vec<Finding> {
     let mut findings = of_cluster(status, list);
     findings.extend(status.findings.iter().cloned().map(Finding::from));
-    if let Some(engines) = &status.engines {
-        findings.extend(of_engines(engines));
-        // Any other finding may be the reason why no engine reports, and must not be outranked by its consequence.
-        if findings.is_empty() && engines.total == 0 && engines.without_events == 0 {
-            findings.push(no_engines(list, engines));
-        }
+    // Any other finding may be the reason why no engine reports, and must not be outranked by its consequence.
+    if findings.is_empty()
+        && let Some(engines @ EngineCounts { total: 0, without_events: 0, .. }) = &status.engines
+    {
+        findings.push(no_engines(list, engines));
     }
-    findings.sort_by_key(|finding| Reverse(finding.severity));
+    findings.sort_by_key(|finding| {
+        let is_cause = !SYMPTOMS.contains(&finding.code);
+        let causes_outage = is_cause && finding.severity >= Severity::NotReady;
+        Reverse((causes_outage, finding.severity, is_cause))
+    });
     findings
 }
 
@@ -293,34 +299,6 @@ fn no_engines(list: &ListMembersResponse, engines: &EngineCounts) -> Finding {
         advice => advice,
     };
     Finding::new(Severity::NoHints, codes::NO_ENGINES, problem, fix).public()
-}
-
-/// Returns the findings about the engines that the index knows.
-fn of_engines(engines: &EngineCounts) -> Vec<Finding> {
-    let EngineCounts { total, silent, leaving, conflicting, .. } = *engines;
-    let mut findings = Vec::new();
-    if total == 0 {
-        return findings;
-    }
-    if leaving == total {
-        let problem = format!("all {total} engines have shut down");
-        let fix = "start the engines and their sidecars";
-        findings.push(Finding::new(Severity::NoHints, codes::ALL_ENGINES_STOPPED, problem, fix));
-    } else if silent + leaving >= total {
-        let problem = format!("the last reports of all {total} engines are too old");
-        let fix = "check the engines and their sidecars";
-        findings.push(Finding::new(Severity::NoHints, codes::ALL_ENGINES_SILENT, problem, fix));
-    } else if silent > 0 {
-        let problem = format!("{silent} of {total} engines are silent, so lookups ignore their caches");
-        let fix = "check these engines and their sidecars";
-        findings.push(Finding::new(Severity::Degraded, codes::ENGINES_SILENT, problem, fix));
-    }
-    if conflicting > 0 {
-        let problem = format!("lookups can't match {conflicting} of {total} engines");
-        let fix = "run `prefixd ctl replicas` for the reason";
-        findings.push(Finding::new(Severity::Degraded, codes::ENGINES_CONFLICT, problem, fix));
-    }
-    findings.into_iter().map(Finding::public).collect()
 }
 
 fn names<'a>(members: &[&'a MemberStatus]) -> Vec<&'a str> {

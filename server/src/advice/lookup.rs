@@ -1,5 +1,5 @@
 //! Explains why a lookup returned no PREFIX_MATCH, and suggests a fix. The cause is a [`Gate`], a condition that the
-//! lookup failed, or a [gap](crate::gaps) in the entries of a replica.
+//! lookup failed, or a [gap](crate::lookup_samples) in the entries of a replica.
 //!
 //! The input is the protobuf response of ExplainRoute, in which an absent value is 0 or empty.
 
@@ -14,6 +14,9 @@ use std::num::NonZero;
 // Values of the response's `input`, which names the field of the request that the lookup has used.
 const PREFIX_HASH_INPUT: &str = "prefix_hash";
 const BLOCK_HASHES_INPUT: &str = "block_hashes";
+// Values of a replica's `end`.
+const EXPIRED_END: &str = "expired";
+const NO_RESUME_POINT_END: &str = "no_resume_point";
 
 /// The fix for gaps in the entries of an engine that has registered with the index.
 pub(crate) const REGISTERED_GAP_FIX: &str = "check that the index and the tenant's quota aren't full, and that the \
@@ -22,9 +25,33 @@ pub(crate) const REGISTERED_GAP_FIX: &str = "check that the index and the tenant
 /// The fix for gaps in the entries of other replicas.
 pub(crate) const UNREGISTERED_GAP_FIX: &str =
     "start the nodes with --match-rule deepest-block, or let the producer report its blocks again within the TTL";
+/// The fix for a tenant that has reached its quota.
+pub(crate) const QUOTA_FIX: &str = "raise the quota with `prefixd ctl tenant set`";
+/// The gates that can refuse a lookup because the index has evicted its prompt.
+const GATES_AFTER_EVICTION: [Gate; 7] = [
+    Gate::EmptyIndex,
+    Gate::UnknownTenant,
+    Gate::UnknownModel,
+    Gate::UnknownHashScheme,
+    Gate::UnknownAdapter,
+    Gate::NoMatch,
+    Gate::MinimumMatchedTokens,
+];
 
 /// Explains the answer to a lookup, and the blocks of its prompt that the index lacks.
 pub fn advice(request: &LookupRouteRequest, response: &ExplainRouteResponse) -> String {
+    let advice = explain_with_gap(request, response);
+    let may_be_evicted = !response.gaps.is_empty() || GATES_AFTER_EVICTION.map(Gate::as_str).contains(&&*response.gate);
+    match response.full_quota {
+        Some(quota) if may_be_evicted => format!(
+            "The tenant has reached its quota of {quota} prefixes, so the index may have evicted blocks of this \
+             prompt: {QUOTA_FIX}. {advice}"
+        ),
+        _ => advice,
+    }
+}
+
+fn explain_with_gap(request: &LookupRouteRequest, response: &ExplainRouteResponse) -> String {
     let Some(gap) = response.gaps.first() else { return explain_outcome(request, response) };
     let gap_advice = format!(
         "The replica {:?} holds block {} of the prompt, but the index lacks its block {}. To match such prompts, {}.",
@@ -104,8 +131,10 @@ fn explain_gate(gate: Gate, request: &LookupRouteRequest, response: &ExplainRout
              shorter prefixes are worth a hint.",
             response.tokens, response.minimum_prefix_tokens
         ),
-        Gate::NoMatch => explain_no_match(response),
-        Gate::MinimumMatchedTokens => explain_too_few_tokens(response),
+        Gate::NoMatch => explain_resume_point(response).unwrap_or_else(|| explain_no_match(response)),
+        Gate::MinimumMatchedTokens => {
+            explain_resume_point(response).unwrap_or_else(|| explain_too_few_tokens(response))
+        }
         Gate::RoutingFloor => explain_low_score(response),
     }
 }
@@ -152,6 +181,16 @@ fn list_adapters(response: &ExplainRouteResponse) -> String {
     names.collect::<Vec<_>>().join(", ")
 }
 
+/// Returns advice if a hybrid model can't use the blocks that its replica holds.
+fn explain_resume_point(response: &ExplainRouteResponse) -> Option<String> {
+    let replica = response.replicas.iter().find(|replica| replica.end == NO_RESUME_POINT_END)?;
+    Some(format!(
+        "The replica {:?} holds blocks of the prompt, but has reported no resume point after token {}. Its model has \
+         a sliding window or a recurrent state, and can continue a prompt only where that is cached too.",
+        replica.replica_id, replica.matched_tokens
+    ))
+}
+
 /// Says why no replica holds the first block.
 fn explain_no_match(response: &ExplainRouteResponse) -> String {
     // The response has no block size, so the advice names the average: 0 if the lookup has no blocks.
@@ -167,8 +206,8 @@ fn explain_no_match(response: &ExplainRouteResponse) -> String {
             place.hash_scheme, place.adapter_id
         );
     }
-    // No replica holds the first block now, so any listed replica held it until it expired.
-    if let Some(expired_us) = response.replicas.iter().map(|replica| replica.expired_us).min() {
+    let expired = response.replicas.iter().filter(|replica| replica.end == EXPIRED_END);
+    if let Some(expired_us) = expired.map(|replica| replica.expired_us).min() {
         return format!(
             "The first block expired {} ago, since no engine had reported it for {}. Engines must periodically \
              report their cached blocks, or the tenant needs a longer TTL.",
@@ -177,15 +216,15 @@ fn explain_no_match(response: &ExplainRouteResponse) -> String {
         );
     }
     if response.input == PREFIX_HASH_INPUT {
-        return "No replica holds this prefix_hash. Either no engine has seen the prefix, or the gateway hashes it \
-             differently from the engines: compare the hash function, the length of the hash and where the prefix \
-             ends."
+        return "No replica holds this prefix_hash. The prefix may be new, or may have expired or been evicted. If an \
+             engine has it cached, compare the gateway's hash function, the length of the hash and the end of the \
+             prefix with those of the producer."
             .into();
     }
     format!(
-        "No replica holds the first block. Either no engine has seen the prompt, or the gateway hashes it \
-         differently from the engines: compare the token ids, the chat template and the block size (here \
-         {block_tokens} tokens)."
+        "No replica holds the first block. The prompt may be new, or may have expired or been evicted. If an engine \
+         has it cached, compare the gateway's token ids, chat template, cache salt and block size (here \
+         {block_tokens} tokens) with those of the engine."
     )
 }
 
@@ -271,8 +310,13 @@ mod tests {
 
     #[test]
     fn names_the_mistake_of_the_request() {
-        let replica =
-            ExplainedReplica { matched_tokens: 3, reported_tokens: 96, expired_us: 5_000_000, ..Default::default() };
+        let replica = ExplainedReplica {
+            matched_tokens: 3,
+            reported_tokens: 96,
+            end: EXPIRED_END.into(),
+            expired_us: 5_000_000,
+            ..Default::default()
+        };
         let changed = |change: fn(&mut ExplainRouteResponse)| {
             let mut response =
                 ExplainRouteResponse { input: "block_hashes".into(), blocks: 2, tokens: 32, ..Default::default() };
@@ -292,6 +336,9 @@ mod tests {
             ("no_match", changed(add_other_place), "\"vllm\" and \"sql\""),
             ("no_match", changed(|_| {}), "expired 5 s ago"),
             ("no_match", changed(|response| response.replicas.clear()), "(here 16 tokens)"),
+            ("no_match", changed(|response| response.replicas[0].end = NO_RESUME_POINT_END.into()), "no resume point"),
+            ("no_match", changed(|response| response.full_quota = Some(10)), "its quota of 10 prefixes"),
+            ("unknown_tenant", changed(|response| response.full_quota = Some(0)), "its quota of 0 prefixes"),
             ("minimum_matched_tokens", changed(|_| {}), "reported 96 tokens"),
             ("routing_floor", changed(|_| {}), "none is preferred"),
             ("unknown_model", changed(|response| response.known_names = vec!["llama".into()]), "Its models: llama."),

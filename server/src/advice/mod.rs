@@ -1,6 +1,10 @@
 //! Human-readable diagnoses and next steps, for the command line and the overview page.
 
-pub(crate) mod accuracy;
+pub(crate) mod engines;
 pub mod findings;
 pub mod lookup;
 pub mod summary;
+pub mod traffic;
+
+#[cfg(test)]
+mod tests;

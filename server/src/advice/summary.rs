@@ -12,7 +12,7 @@ use std::fmt;
 /// Status summary of a cluster. Its `Display` is the first line of `prefixd ctl status`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StatusSummary {
-    /// Ordered by severity, the worst first.
+    /// In the order of [`findings::all`].
     findings: Vec<Finding>,
     /// The state in a few words. If there are findings, the worst is shown instead.
     description: String,
@@ -107,7 +107,7 @@ impl StatusSummary {
 
 /// Counts the engines that report, or if none does, the engines without KV events.
 fn describe_engines(engines: &EngineCounts) -> String {
-    let reporting = engines.total.saturating_sub(engines.silent + engines.leaving);
+    let reporting = engines.total.saturating_sub(engines.inactive);
     match (reporting, engines.without_events) {
         (0, 1) => "1 engine runs without KV events".to_owned(),
         (0, count) => format!("{count} engines run without KV events"),
@@ -140,6 +140,7 @@ mod tests {
     use super::*;
     use prefixd_proto::admin::MemberStatus;
     use prefixd_proto::finding::Code;
+    use prefixd_raft::finding_codes::{INDEX_FULL, REPORTS_FAILING};
 
     /// Builds the member list as n0 sees it. Each word is a name, optional marks, and a state:
     ///
@@ -321,15 +322,20 @@ mod tests {
 
     #[test]
     fn lists_every_problem_but_not_the_lack_of_engines_that_another_may_cause() {
-        let troubled = EngineCounts { total: 3, silent: 1, conflicting: 1, ..Default::default() };
-        for (engines, of_engines) in
-            [(troubled, &["engines_silent", "engines_conflict"][..]), (EngineCounts::default(), &[])]
-        {
-            let status = StatusResponse { engines: Some(engines), ..Default::default() };
-            let summary = StatusSummary::of(&status, &list(Some(0), "n0+ n1- n2f+ n3+ n4!"));
-            let of_cluster = ["voter_missing", "node_not_ready", "disk_problem"];
-            assert_eq!(code_names(&summary), [&of_cluster, of_engines].concat());
-        }
+        let status = StatusResponse { engines: Some(EngineCounts::default()), ..Default::default() };
+        let summary = StatusSummary::of(&status, &list(Some(0), "n0+ n1- n2f+ n3+ n4!"));
+        assert_eq!(code_names(&summary), ["voter_missing", "node_not_ready", "disk_problem"]);
+    }
+
+    #[test]
+    fn a_cause_outranks_its_symptoms() {
+        let findings = vec![
+            Finding::new(Severity::WritesDown, REPORTS_FAILING, "", "").into(),
+            Finding::new(Severity::Degraded, codes::HITS_MISSED, "", "").into(),
+            Finding::new(Severity::Degraded, INDEX_FULL, "", "").into(),
+        ];
+        let summary = StatusSummary::of(&StatusResponse { findings, ..Default::default() }, &list(None, ""));
+        assert_eq!(code_names(&summary), ["no_cluster", "reports_failing", "index_full", "hits_missed"]);
     }
 
     #[test]
@@ -337,7 +343,7 @@ mod tests {
         for (members, engines, headline, explanation) in [
             (
                 "n0+ n1+ n2+",
-                EngineCounts { total: 9, leaving: 1, ..Default::default() },
+                EngineCounts { total: 9, inactive: 1, ..Default::default() },
                 "Healthy",
                 "3 of 3 voters answer, n0 leads, 8 engines report.",
             ),
@@ -355,21 +361,9 @@ mod tests {
             ),
             (
                 "n0+ n1+ n2!",
-                EngineCounts { total: 2, silent: 2, ..Default::default() },
-                "All engines have stopped reporting",
-                "The last reports of all 2 engines are too old. Gateways can't route by cached prefixes.",
-            ),
-            (
-                "n0+ n1+ n2!",
-                EngineCounts { total: 2, silent: 1, ..Default::default() },
+                EngineCounts { total: 2, inactive: 1, ..Default::default() },
                 "A node is missing",
                 "2 of 3 voters answer, writes stop if another voter fails.",
-            ),
-            (
-                "n0+",
-                EngineCounts { total: 3, conflicting: 1, ..Default::default() },
-                "Some engines have conflicting settings",
-                "Lookups can't match 1 of 3 engines.",
             ),
         ] {
             let status = StatusResponse { engines: Some(engines), ..Default::default() };

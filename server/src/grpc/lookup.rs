@@ -7,6 +7,7 @@ use crate::grpc::call_bytes::{UNCHARGED_BYTES, UnevictableBytes};
 use crate::grpc::caller::Caller;
 use crate::grpc::deadline::{self, LookupTimer};
 use crate::grpc::{CLUSTER_HEADER, GrpcContext};
+use crate::lookup_samples::Sample;
 use crate::metrics::lookups::LookupOutcome;
 use prefixd_index::limits::RESERVED_TENANT;
 use prefixd_index::{AnswerRef, Gate, LookupRequest, LookupScratch, Prompt, View};
@@ -111,7 +112,7 @@ impl GrpcContext {
                 }
                 if !options.is_dry_run {
                     self.record_matches(request, answer);
-                    self.sample_gaps(view, request, now_us);
+                    self.sample(view, request, answer.gate, now_us);
                 }
                 Ok(self.finish_lookup(view, request, Ok(answer), options))
             })
@@ -149,17 +150,17 @@ impl GrpcContext {
         self.metrics.lookups.record_tokens(prompt_token_count(request), matched);
     }
 
-    /// Checks a sample of the lookups for [gaps](crate::gaps).
-    fn sample_gaps<B: AsRef<[u8]>>(&self, view: &View, request: &LookupRequest<'_, B>, now_us: u64) {
-        let gaps = &self.reporting.index_live.gaps;
-        if !gaps.try_claim_sample(now_us) {
+    /// Adds a lookup to the [samples](crate::lookup_samples), if a sample is due.
+    fn sample<B: AsRef<[u8]>>(&self, view: &View, request: &LookupRequest<'_, B>, gate: Option<Gate>, now_us: u64) {
+        let samples = &self.reporting.index_live.samples;
+        if !samples.try_claim(now_us) {
             return;
         }
         let depths = view.depths(request, now_us, &self.rank);
-        if !depths.is_empty() {
-            self.metrics.lookups.record_gap_sample(&depths);
-            gaps.record(request.tenant, request.model, depths, Instant::now());
+        if !depths.replicas.is_empty() {
+            self.metrics.lookups.record_gap_sample(&depths.replicas);
         }
+        samples.record(Sample::new(request, prompt_token_count(request), gate, depths));
     }
 
     /// Records a TIMEOUT for a lookup whose message wasn't read. Returns the response and its headers.

@@ -1,6 +1,6 @@
-//! Metrics of each replica of a registered engine: its load, and its [unplaced blocks](crate::advice::accuracy).
+//! Metrics of each replica of a registered engine: its load, and its [unplaced blocks](crate::advice::engines).
 
-use crate::advice::accuracy::unplaced_share;
+use crate::advice::engines::unplaced_share;
 use crate::metrics::family::{Labels, gauges};
 use crate::metrics::{MAX_LABEL_BYTES, MAX_LABEL_VALUES};
 use prefixd_index::delta::Stats;

@@ -38,7 +38,7 @@ impl LookupOutcome {
 /// Counters of all models.
 #[derive(Debug, Default)]
 pub struct LookupCounters {
-    /// Sampled lookups without a [gap](crate::gaps).
+    /// Sampled lookups without a [gap](crate::lookup_samples).
     complete_samples: AtomicU64,
     samples_with_gap: AtomicU64,
     /// [Recent lookups](crate::recent_lookups) that were forgotten early.
@@ -90,7 +90,7 @@ impl ModelCounters {
 }
 
 impl LookupCounters {
-    /// Counts a lookup that was checked for [gaps](crate::gaps).
+    /// Counts a lookup that was checked for [gaps](crate::lookup_samples).
     pub(crate) fn record_gap_sample(&self, depths: &[ReplicaDepth]) {
         let has_gap = depths.iter().any(ReplicaDepth::has_gap);
         let counter = if has_gap { &self.samples_with_gap } else { &self.complete_samples };

@@ -1,7 +1,8 @@
 //! The steps that start the index service. [`crate::startup::run`] calls them in order, each once.
 //! The *extension* is an optional service, such as the router.
 
-use crate::advice::accuracy;
+use crate::advice::engines;
+use crate::advice::traffic::Traffic;
 use crate::config::credentials::Credentials;
 use crate::config::{Config, memory};
 use crate::extension::Extension;
@@ -31,6 +32,7 @@ use prometheus_client::registry::Registry;
 use std::io;
 use std::net::TcpListener;
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Instant;
 
 /// A node that is starting.
 pub(super) struct Startup<'a> {
@@ -106,7 +108,9 @@ impl<'a> Startup<'a> {
         let health = HealthSampler::new(&node, self.lifecycle.stopping.clone());
         let lookups = RecentLookups::new(Arc::clone(&self.metrics.lookups.dropped_recent));
         let index_live = IndexLiveState::new(node.clone(), Arc::clone(&health), lookups);
-        self.spawn_until_closed(Arc::clone(&index_live).expire_lookups_and_share_gaps());
+        let mut traffic = Traffic::default();
+        let evaluate = move |new, node: &Node| traffic.evaluate(new, &node.view(), node.now_us(), Instant::now());
+        self.spawn_until_closed(Arc::clone(&index_live).maintain(evaluate));
         let metrics = Arc::clone(&self.metrics);
         let publishing_node = node.clone();
         self.spawn_until_closed(async move { metrics.results.keep_publishing(publishing_node).await });
@@ -176,9 +180,8 @@ impl<'a> Startup<'a> {
             }
             if let Some(reporting) = reporting.upgrade() {
                 let node = &reporting.node;
-                findings.extend(accuracy::unheard_ranks(&node.view(), node.now_us()));
-                findings.extend(accuracy::unplaced_blocks(&node.view().heartbeats(), node.now_us()));
-                findings.extend(accuracy::missing_blocks(&reporting.index_live.gaps.notable()));
+                findings.extend(engines::findings(&node.view(), node.now_us()));
+                findings.extend(reporting.index_live.samples.findings());
             }
             findings
         });

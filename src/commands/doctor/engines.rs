@@ -268,12 +268,6 @@ pub(crate) async fn check_sidecars(setup: &mut Setup) -> Result<Outcome, Problem
             "Start the sidecar with --address and the URL that gateways can reach.",
         )));
     }
-    if let Some(stopped) = setup.registered.iter().find(|replica| replica.state() != State::Active) {
-        return Ok(Outcome::Warning(Problem::new(
-            format!("{count} registered, but {} is no longer reporting", stopped.replica_id),
-            "If the engine is still running, restart its sidecar.",
-        )));
-    }
     let (scheme, block) = first.map_or(("", 0), |replica| (replica.hash_scheme.as_str(), replica.block_tokens));
     let prefixes = state.summary.map_or(0, |summary| summary.total_prefixes);
     Ok(Outcome::Ok(format!(
@@ -284,10 +278,7 @@ pub(crate) async fn check_sidecars(setup: &mut Setup) -> Result<Outcome, Problem
 
 /// Checks one registration against the settings of the gateway.
 fn check_registration(setup: &Setup, replica: &RegisteredReplica) -> Result<(), Problem> {
-    let RegisteredReplica { replica_id: id, block_tokens, hash_scheme, conflict, .. } = replica;
-    if !conflict.is_empty() {
-        return Err(Problem::new(format!("{id}: {conflict}"), "`prefixd ctl replicas` lists all conflicts."));
-    }
+    let RegisteredReplica { replica_id: id, block_tokens, hash_scheme, .. } = replica;
     if replica.state() != State::Active {
         return Err(Problem::new(
             format!("the sidecar of {id} has stopped or lost its engine, so the engine isn't recommended"),

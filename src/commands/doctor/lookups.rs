@@ -5,11 +5,8 @@ use super::report::{Outcome, Problem};
 use super::setup::{Engine, Setup};
 use prefixd_client::HashChain;
 use prefixd_index::Gate;
-use prefixd_proto::admin::{ExplainRouteRequest, ExplainRouteResponse, GetPolicyRequest, StatusRequest};
-use prefixd_proto::finding::Finding;
+use prefixd_proto::admin::{ExplainRouteRequest, ExplainRouteResponse};
 use prefixd_proto::inferencecache::{LookupRouteRequest, ReplicaScore};
-use prefixd_proto::policy;
-use prefixd_raft::finding_codes::INDEX_FULL;
 use prefixd_server::advice::lookup::advice;
 use std::time::{Duration, Instant};
 
@@ -100,26 +97,9 @@ impl Setup {
             return Problem::new(what, "Pass the address of a node port with --admin to see the reason.");
         };
         let what = format!("{what} (gate: {})", explained.gate);
-        let tenant = &request.tenant_id;
         let summary = self.cache_state(&self.model).await.ok().and_then(|state| state.summary);
-        let prefixes = summary.map_or(0, |summary| u64::try_from(summary.total_prefixes).unwrap_or(0));
-        if is_transient(&explained.gate)
-            && let Some(quota) = self.quota().await
-            && prefixes + u64::from(explained.blocks.max(1)) > quota
-        {
-            return Problem::new(
-                format!(
-                    "{what}: the tenant {tenant:?} has a quota of {quota} prefixes, so blocks of its engines are evicted"
-                ),
-                "Raise maxIndexEntries of the tenant with `prefixd ctl policy set`.",
-            );
-        }
-        if is_transient(&explained.gate)
-            && let Some(finding) = self.full_index().await
-        {
-            return Problem::new(format!("{what}, and {finding}"), "See docs/size-a-cluster.md for the required size.");
-        }
-        if is_transient(&explained.gate) && prefixes == 0 {
+        let is_empty = summary.is_some_and(|summary| summary.total_prefixes == 0);
+        if is_empty && is_transient(&explained.gate) && explained.full_quota.is_none() {
             return Problem::new(
                 format!("{what}, because its sidecar has reported no prefixes"),
                 "Check the sidecar's --events and --replay. With --http, its metrics count dropped blocks by reason: \
@@ -127,18 +107,6 @@ impl Setup {
             );
         }
         Problem::new(what, advice(request, &explained))
-    }
-
-    /// The finding of a node whose index is full.
-    async fn full_index(&self) -> Option<Finding> {
-        let status = self.admin.clone()?.status(StatusRequest {}).await.ok()?.into_inner();
-        status.findings.into_iter().map(Finding::from).find(|finding| finding.code == INDEX_FULL)
-    }
-
-    /// Maximum number of prefixes of the tenant.
-    async fn quota(&self) -> Option<u64> {
-        let document = self.admin.clone()?.get_policy(GetPolicyRequest {}).await.ok()?.into_inner().document;
-        policy::decode(document.as_bytes()).ok()?.quotas.get(&self.tenant).copied()
     }
 }
 

@@ -1,15 +1,14 @@
-//! `prefixd doctor`: checks everything between a producer and a gateway, in the order in which it is needed, and stops
-//! at the first thing that prevents cache hits. The checks of the index come first. Those of the router run only on a
-//! cluster that has one.
+//! `prefixd doctor`: displays the findings of a node, and checks what no node can know: whether this machine reaches the
+//! nodes and the engines, and whether a lookup with the given names finds a cached prompt. The checks of the router run
+//! only on a cluster that has one.
 //!
 //! Each check returns what it found, or a problem with its cure. What later checks need is kept in [`setup::Setup`].
 
 mod engine_settings;
 pub(super) mod engines;
 mod findings;
-pub(super) mod hit_rate;
 pub(super) mod lookups;
-pub(super) mod node_metrics;
+mod node_metrics;
 mod nodes;
 mod producers;
 mod replicated;
@@ -22,6 +21,7 @@ pub(super) mod tokenizer;
 use crate::commands::router;
 use crate::error::usage;
 use anyhow::Result;
+use prefixd_proto::finding::Severity;
 use report::{Failed, Outcome, Problem, Report};
 use setup::Setup;
 use std::process::ExitCode;
@@ -35,7 +35,7 @@ pub const LONG_ABOUT: &str = "\
 Checks a cluster, stops at the first problem that prevents cache hits, and recommends a fix. Pass the gRPC address of \
 one node; the other ports and nodes are discovered automatically.
 
-The command checks the nodes, finds the tenants and models of the index, checks their producers, and looks up a \
+The command shows the findings of the nodes, lists the tenants and models of the index, and looks up a \
 cached prefix on every node. It writes nothing to the index. It then inspects the engines that have a known address. \
 If the nodes run the router, it also checks the router's ports.
 
@@ -56,25 +56,26 @@ Examples:
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let mut setup = Setup::new(args).map_err(usage)?;
     let mut report = if setup.args.json { Report::json() } else { Report::text() };
-    let mut result = check(&mut setup, &mut report).await;
-    // These fail the command, but come last so that the checks can still find their cause.
-    for finding in setup.findings.iter().filter(|finding| finding.is_failing) {
-        result = report.add("clients", Err(finding.problem.clone()));
-    }
+    let result = check(&mut setup, &mut report).await;
     Ok(report.finish(result, setup.verdict.as_ref()))
 }
 
 async fn check(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
     report.add("nodes", nodes::check_access(setup).await)?;
-    let quorum = nodes::check_quorum(setup).await;
-    if quorum.is_err() {
-        setup.findings.retain(|finding| !finding.follows_from_quorum);
+    let mut status = Ok(());
+    for result in nodes::read_status(setup).await {
+        status = report.add("status", result).and(status);
     }
-    report.add("quorum", quorum)?;
-    report.add("clocks", nodes::check_clocks(setup).await)?;
-    for finding in setup.findings.iter().filter(|finding| !finding.is_failing) {
-        report.add("status", Ok(Outcome::Warning(finding.problem.clone())))?;
+    // The probes may find the cause of failing requests, but add nothing to another outage.
+    if setup.verdict.as_ref().is_none_or(|verdict| verdict.severity() != Some(Severity::Failing)) {
+        status?;
     }
+    probe(setup, report).await.and(status)
+}
+
+async fn probe(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
+    report.add_unless_skipped("clocks", Ok(nodes::check_clocks(setup).await))?;
+    nodes::read_metrics(setup).await;
     for result in producers::check(setup).await {
         report.add("producers", result)?;
     }
@@ -107,6 +108,5 @@ async fn check_without_router(setup: &mut Setup, report: &mut Report) -> Result<
     if setup.args.send_request {
         report.add("request", request::check(setup).await)?;
     }
-    let model = setup.args.model.as_deref().unwrap_or_default();
-    report.add_unless_skipped("hit rate", Ok(hit_rate::check_lookups(&setup.pages, model, &setup.domains)))
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! Metrics pages of nodes.
+//! Metrics pages of nodes, which list the engines in the router's pools.
 
 use anyhow::{Result, ensure};
 use prefixd_net::BaseUrl;
@@ -11,9 +11,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Metrics page of a node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MetricsPage {
-    /// host:port of the page.
-    pub(crate) address: String,
-    pub(crate) text: String,
+    text: String,
 }
 
 impl MetricsPage {
@@ -22,16 +20,11 @@ impl MetricsPage {
         let url = address.parse::<BaseUrl>()?;
         let HttpResponse { status, body } = HttpClient::default().get(&url, "/metrics").send(TIMEOUT).await?;
         ensure!(status.is_success(), "HTTP status {status}");
-        Ok(Self { address: address.to_owned(), text: String::from_utf8_lossy(&body).into_owned() })
+        Ok(Self { text: String::from_utf8_lossy(&body).into_owned() })
     }
 
     /// Series of a metric.
     pub(crate) fn series(&self, name: &str) -> impl Iterator<Item = Sample<'_>> {
         samples(&self.text).filter(move |sample| sample.name == name)
-    }
-
-    /// Sum of the series of a metric that have this value of a label.
-    pub(crate) fn sum(&self, name: &str, label: &str, value: &str) -> f64 {
-        self.series(name).filter(|sample| sample.has_label(label, value)).map(|sample| sample.value).sum()
     }
 }

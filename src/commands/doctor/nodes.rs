@@ -1,7 +1,8 @@
-//! Checks of the nodes: connections, tokens, quorum and clocks.
+//! Checks of the nodes: connections, tokens, findings and clocks.
 
 use super::findings;
 use super::node_metrics::MetricsPage;
+use super::replicated::connect_members;
 use super::report::{Outcome, Problem};
 use super::setup::Setup;
 use crate::commands::ctl::node_port::NodePort;
@@ -10,9 +11,8 @@ use crate::error::UsageError;
 use prefixd_client::Error;
 use prefixd_net::tls;
 use prefixd_net::{ALPN_GRPC, error_chain, unverified_client_config};
-use prefixd_proto::admin::{ListMembersRequest, ListMembersResponse, StatusRequest, StatusResponse};
+use prefixd_proto::admin::{ListMembersRequest, StatusRequest};
 use prefixd_proto::call_failure::{CallFailure, ServerPort};
-use prefixd_proto::finding::Severity;
 use prefixd_proto::inferencecache::GetCacheStateRequest;
 use prefixd_proto::json::hex;
 use prefixd_server::advice::findings::describe_quorum;
@@ -140,20 +140,32 @@ fn without_scheme(address: &str) -> &str {
     address.split_once("://").map_or(address, |(_, rest)| rest)
 }
 
-/// Asks a node port whether the cluster has a quorum, or else reads the metrics of the nodes.
-pub(super) async fn check_quorum(setup: &mut Setup) -> Result<Outcome, Problem> {
-    let pages = match setup.args.http.as_slice() {
+/// Reads the metrics of the nodes whose HTTP ports answer.
+pub(super) async fn read_metrics(setup: &mut Setup) {
+    let addresses = match setup.args.http.as_slice() {
         [] => setup.ports.iter().filter_map(|ports| ports.http.clone()).collect(),
         given => given.to_vec(),
     };
-    for address in pages {
+    for address in addresses {
         setup.pages.extend(MetricsPage::read(&address).await.ok());
     }
-    // The status has more details, and replaces these if a node port answers.
-    setup.findings = findings::from_metrics(&setup.pages);
+}
+
+/// Returns one result for each finding of a node. Without findings, the only result describes the quorum, or says why
+/// the findings are unknown.
+pub(super) async fn read_status(setup: &mut Setup) -> Vec<Result<Outcome, Problem>> {
+    let answer = ask_node_port(setup).await;
+    match setup.verdict.as_ref().map(StatusSummary::findings) {
+        None | Some([]) => vec![answer],
+        Some(all) => all.iter().map(findings::to_result).collect(),
+    }
+}
+
+/// Asks a node port for its status and its members, and keeps them for the later checks.
+async fn ask_node_port(setup: &mut Setup) -> Result<Outcome, Problem> {
     let first_node = setup.ports.iter().find_map(|ports| ports.node.clone());
     let Some(address) = setup.args.admin.clone().or(first_node) else {
-        return quorum_by_metrics(&setup.pages, "the node ports are only reachable from the nodes' own hosts");
+        return Ok(without_node_port("the node ports are only reachable from the nodes' own hosts"));
     };
     let port = NodePort::at(&address, setup.args.admin_tls.files());
     let mut admin = match port.connect(ADMIN_TIMEOUT).await {
@@ -161,7 +173,7 @@ pub(super) async fn check_quorum(setup: &mut Setup) -> Result<Outcome, Problem> 
         Err(error) if error.is::<UsageError>() => {
             return Err(Problem::new(error_chain(&*error), "Correct the flags for the node port."));
         }
-        Err(error) => return quorum_by_metrics(&setup.pages, &error_chain(&*error)),
+        Err(error) => return Ok(without_node_port(&error_chain(&*error))),
     };
     let answer = async {
         let status = admin.status(StatusRequest {}).await?.into_inner();
@@ -169,96 +181,55 @@ pub(super) async fn check_quorum(setup: &mut Setup) -> Result<Outcome, Problem> 
     };
     let (status, list) = match answer.await {
         Ok(answer) => answer,
-        Err(status) => return quorum_by_metrics(&setup.pages, &port.describe_error(&status)),
+        Err(status) => return Ok(without_node_port(&port.describe_error(&status))),
     };
     setup.cluster = (!status.cluster_id.is_empty()).then(|| hex(&status.cluster_id));
-    if let Some(node) = setup.ports.iter().find(|node| node.cluster.is_some() && node.cluster != setup.cluster) {
+    if let Some(node) = setup.ports.iter().find(|node| node.cluster.is_some() && node.cluster != setup.cluster)
+        && setup.cluster.is_some()
+    {
         return Err(Problem::new(
             format!("the node port {address} belongs to another cluster than {}", node.server),
             "Pass the node port of a node in --server with --admin, and its HTTP port with --http.",
         ));
     }
     setup.admin = Some(admin);
-    quorum_by_status(setup, &status, &list)
-}
-
-/// Judges by the answers of a node port, and keeps them for the later checks.
-fn quorum_by_status(
-    setup: &mut Setup,
-    status: &StatusResponse,
-    list: &ListMembersResponse,
-) -> Result<Outcome, Problem> {
     setup.admin_name = Some(status.node_name.clone());
     setup.members.clone_from(&list.members);
     // Only the router has its own way to connect an engine.
     setup.admin_has_router = status.engines.as_ref().is_some_and(|engines| !engines.how_to_connect.is_empty());
-    let verdict = StatusSummary::of(status, list);
-    let of_cluster = StatusSummary::of_cluster(status, list);
-    let reported = of_cluster.findings().first();
-    let further = verdict.findings().iter().filter(|finding| Some(*finding) != reported);
-    setup.findings = further.map(findings::from_status).collect();
-    setup.verdict = Some(verdict);
-    let details = "`prefixd ctl status --cluster` shows all nodes.";
-    match of_cluster.severity() {
-        None => Ok(Outcome::Ok(describe_quorum(list))),
-        Some(Severity::Degraded) => Ok(Outcome::Warning(Problem::new(of_cluster.to_string(), details))),
-        Some(_) => {
-            let cure = format!("Without a quorum the nodes accept no reports, so the index is not updated. {details}");
-            Err(Problem::new(of_cluster.to_string(), cure))
-        }
-    }
+    setup.verdict = Some(StatusSummary::of(&status, &list));
+    Ok(Outcome::Ok(describe_quorum(&list)))
 }
 
-/// Judges by the nodes' metrics. `error` tells why the node port didn't answer.
-fn quorum_by_metrics(pages: &[MetricsPage], error: &str) -> Result<Outcome, Problem> {
-    let is_set = |page: &&MetricsPage, name: &str| page.series(name).any(|sample| sample.value > 0.0);
+fn without_node_port(error: &str) -> Outcome {
     // The second line is advice for `prefixd ctl`.
     let reason = error.lines().next().unwrap_or_default();
-    if pages.is_empty() {
-        return Ok(Outcome::Skipped(format!("{reason}; pass a node port with --admin, or HTTP ports with --http")));
-    }
-    match pages.iter().filter(|page| is_set(page, "prefixd_raft_leader_known")).count() {
-        0 => Err(Problem::new(
-            "no node has a leader",
-            "Start the other nodes: without a quorum they accept no reports, so the index is not updated.",
-        )),
-        count => Ok(Outcome::Ok(format!(
-            "{count} of {} checked nodes have a leader; no node port is used: {reason}",
-            pages.len()
-        ))),
-    }
+    Outcome::Warning(Problem::new(
+        format!("the findings are unknown, because no node port is used: {reason}"),
+        "Pass a node port with --admin, or run `prefixd ctl status` on a node.",
+    ))
 }
 
-/// Compares the clocks of the nodes with the clock of this machine.
-pub(super) async fn check_clocks(setup: &Setup) -> Result<Outcome, Problem> {
+/// Compares the clocks of the members with the clock of this machine.
+pub(super) async fn check_clocks(setup: &Setup) -> Outcome {
     let mut differences = Vec::new();
-    for page in &setup.pages {
+    for (name, admin) in connect_members(setup).await {
+        let Some(mut admin) = admin else { continue };
         let before = seconds_since_epoch();
-        // The page of the earlier check is too old.
-        let Ok(page) = MetricsPage::read(&page.address).await else { continue };
-        let value = |name| page.series(name).next().map(|sample| sample.value);
-        let Some((time, skew)) = value("prefixd_cluster_timestamp_seconds").zip(value("prefixd_clock_skew_seconds"))
-        else {
-            continue;
-        };
-        // Before the first log entry there is no cluster time.
-        if time == 0.0 {
-            continue;
-        }
-        let clock = time + skew;
-        // Zero if the node read its clock while this command waited for the page.
+        let Ok(status) = admin.status(StatusRequest {}).await else { continue };
+        let clock = Duration::from_micros(status.get_ref().wall_us).as_secs_f64();
+        // Zero if the node read its clock while this command waited for the status.
         let difference = clock - clock.max(before).min(seconds_since_epoch());
-        differences.push((difference, format!("the clocks of {} and this machine", page.address)));
+        differences.push((difference.abs(), name));
     }
-    let largest = differences.into_iter().max_by(|(a, _), (b, _)| a.abs().total_cmp(&b.abs()));
-    Ok(match largest {
-        None => Outcome::Skipped("no node's HTTP port is reachable; pass the addresses with --http".to_owned()),
-        Some((difference, which)) if difference.abs() > CLOCK_TOLERANCE_S => Outcome::Warning(Problem::new(
-            format!("{which} differ by {difference:.0} s"),
+    match differences.into_iter().max_by(|(a, _), (b, _)| a.total_cmp(b)) {
+        None => Outcome::Skipped("no node port answers".to_owned()),
+        Some((difference, name)) if difference > CLOCK_TOLERANCE_S => Outcome::Warning(Problem::new(
+            format!("the clocks of {name} and this machine differ by {difference:.0} s"),
             "Synchronize the clocks with NTP: certificates and the age of reports depend on the correct time.",
         )),
-        Some((difference, _)) => Outcome::Ok(format!("all within {:.0} s", difference.abs().ceil().max(1.0))),
-    })
+        Some((difference, _)) => Outcome::Ok(format!("all within {:.0} s", difference.ceil().max(1.0))),
+    }
 }
 
 fn seconds_since_epoch() -> f64 {

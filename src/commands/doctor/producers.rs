@@ -1,14 +1,12 @@
-//! Finds the tenants, models and hash schemes of the index, and checks their producers. A producer needs neither a
-//! registration nor an address.
+//! Finds the tenants, models and hash schemes of the index, and compares them with the flags. A producer needs neither
+//! a registration nor an address.
 
 use super::report::{Outcome, Problem};
 use super::setup::{Domain, Setup};
 use prefixd_index::Gate;
 use prefixd_proto::admin::{ListReplicasRequest, TenantModel};
-use prefixd_proto::finding::Severity;
 use prefixd_proto::inferencecache::registered_replica::State;
 use prefixd_proto::inferencecache::{GetCacheStateRequest, LookupRouteRequest};
-use prefixd_server::advice::summary::StatusSummary;
 
 /// Maximum number of tenants and models that one run checks.
 const MAX_DOMAINS: usize = 8;
@@ -53,24 +51,24 @@ async fn all_names(setup: &Setup) -> Vec<TenantModel> {
 /// Returns `None` if the index has no entries, stats or registrations under these names.
 async fn read_domain(setup: &Setup, name: &TenantModel) -> Option<Domain> {
     let TenantModel { tenant, model } = name.clone();
-    let (prefixes, registered, hit_rates): (_, _, Vec<f32>) = match setup.admin.clone() {
+    let (prefixes, registered, has_stats) = match setup.admin.clone() {
         Some(mut admin) => {
             let request = ListReplicasRequest { tenant: tenant.clone(), model: model.clone() };
             let list = admin.list_replicas(request).await.ok()?.into_inner();
-            (list.prefixes, list.registered, list.replicas.iter().map(|stats| stats.hit_rate).collect())
+            (list.prefixes, list.registered, !list.replicas.is_empty())
         }
         None => {
             let request = GetCacheStateRequest { tenant_id: tenant.clone(), model_id: model.clone() };
             let state = setup.client()?.cache_state(request).await.ok()?.message;
             let prefixes = state.summary.map_or(0, |summary| summary.total_prefixes.unsigned_abs());
-            (prefixes, state.registered_replicas, state.replicas.iter().map(|stats| stats.hit_rate).collect())
+            (prefixes, state.registered_replicas, !state.replicas.is_empty())
         }
     };
-    if prefixes == 0 && registered.is_empty() && hit_rates.is_empty() {
+    if prefixes == 0 && registered.is_empty() && !has_stats {
         return None;
     }
     let schemes = schemes(setup, name).await;
-    Some(Domain { tenant, model, prefixes, registered, hit_rates, schemes })
+    Some(Domain { tenant, model, prefixes, registered, schemes })
 }
 
 /// The explanation of a lookup without a hash scheme lists the schemes that have entries.
@@ -87,16 +85,10 @@ async fn schemes(setup: &Setup, name: &TenantModel) -> Vec<String> {
 fn check_domain(setup: &Setup, domain: &Domain) -> Result<Outcome, Problem> {
     let Domain { tenant, model, prefixes, registered, schemes, .. } = domain;
     let names = format!("tenant {tenant:?}, model {model:?}");
-    if let Some(problem) = fault(setup, domain) {
+    if let Some(problem) = other_scheme(setup, domain) {
         let problem = Problem::new(format!("{names}: {}", problem.what), problem.cure);
         // The router can choose an engine without its reports.
         return if setup.has_router() { Ok(Outcome::Warning(problem)) } else { Err(problem) };
-    }
-    if let Some(silent) = registered.iter().find(|replica| replica.state() == State::Silent) {
-        return Ok(Outcome::Warning(Problem::new(
-            format!("{names}: {} is no longer reporting, so lookups ignore its cache", silent.replica_id),
-            "If its engine is still running, restart its sidecar or producer. `prefixd ctl replicas` lists all replicas.",
-        )));
     }
     let mut text = format!("{names}: {prefixes} prefixes");
     if !schemes.is_empty() {
@@ -109,20 +101,8 @@ fn check_domain(setup: &Setup, domain: &Domain) -> Result<Outcome, Problem> {
     Ok(Outcome::Ok(text))
 }
 
-/// Returns a problem that prevents hints for a domain.
-fn fault(setup: &Setup, domain: &Domain) -> Option<Problem> {
-    if let Some(replica) = domain.registered.iter().find(|replica| !replica.conflict.is_empty()) {
-        let what = format!("{}: {}", replica.replica_id, replica.conflict);
-        return Some(Problem::new(what, "`prefixd ctl replicas` lists all conflicts."));
-    }
-    // The status also counts the producers without a registration.
-    let is_index_silent = setup.verdict.as_ref().and_then(StatusSummary::severity) == Some(Severity::NoHints);
-    if is_index_silent && domain.registered.iter().any(|replica| replica.state() == State::Silent) {
-        return Some(Problem::new(
-            "every producer has stopped or lost its engine, so no replica is recommended",
-            "Restart the sidecars or producers, or check their logs. `prefixd ctl replicas` shows their last reports.",
-        ));
-    }
+/// Returns a problem if no producer of a domain reports the hash scheme in the flags.
+fn other_scheme(setup: &Setup, domain: &Domain) -> Option<Problem> {
     let wanted = setup.args.hash_scheme.as_ref()?;
     if domain.schemes.is_empty() || domain.schemes.contains(wanted) {
         return None;

@@ -71,7 +71,7 @@ pub(super) async fn check(setup: &Setup) -> Vec<Result<Outcome, Problem>> {
 }
 
 /// Connects to the node port of each member.
-async fn connect_members(setup: &Setup) -> Vec<(String, Option<AdminClient<Channel>>)> {
+pub(super) async fn connect_members(setup: &Setup) -> Vec<(String, Option<AdminClient<Channel>>)> {
     let connections = setup.members.iter().map(|member| async move {
         if setup.admin_name.as_ref() == Some(&member.name) {
             return (member.name.clone(), setup.admin.clone());

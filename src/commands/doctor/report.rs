@@ -30,7 +30,7 @@ pub(crate) enum Outcome {
 }
 
 /// A check has failed, so that the later ones are left out.
-#[derive(Debug)]
+#[derive(Copy, Clone, Debug)]
 pub(crate) struct Failed;
 
 /// Prints the results of the checks, as text when they are known, or as JSON at the end.

@@ -1,6 +1,5 @@
 //! Flags of `prefixd doctor`, and what its checks have found out so far.
 
-use super::findings::NodeProblem;
 use super::node_metrics::MetricsPage;
 use super::report::Problem;
 use crate::commands::ctl::node_port::AdminTls;
@@ -80,8 +79,6 @@ pub(crate) struct Domain {
     pub(crate) model: String,
     pub(crate) prefixes: u64,
     pub(crate) registered: Vec<RegisteredReplica>,
-    /// Hit rate of each replica with stats, from 0 to 1.
-    pub(crate) hit_rates: Vec<f32>,
     /// Empty if there are no entries, or no node port answers.
     pub(crate) schemes: Vec<String>,
 }
@@ -108,8 +105,6 @@ pub(crate) struct Setup {
     pub(crate) admin_has_router: bool,
     /// Status summary of the admin node, with all its findings.
     pub(crate) verdict: Option<StatusSummary>,
-    /// The findings that the check of the quorum hasn't reported.
-    pub(super) findings: Vec<NodeProblem>,
     /// Metrics of the nodes whose HTTP ports answer.
     pub(crate) pages: Vec<MetricsPage>,
     /// The tenants and models that the flags select, and that have producers.
@@ -162,7 +157,6 @@ impl Setup {
             admin_has_router: false,
             domains: Vec::new(),
             verdict: None,
-            findings: Vec::new(),
             pages: Vec::new(),
             model: String::new(),
             inspected: Vec::new(),

@@ -80,7 +80,8 @@ async fn names_engines_with_the_same_replica_id() {
     wait_for_state(&cluster, TENANT, MODEL, "the first twin", is_registered(engine_url(&cluster, 0))).await;
     let _second = sidecar(1);
     wait_for_state(&cluster, TENANT, MODEL, "the second twin", is_registered(engine_url(&cluster, 1))).await;
-    assert_names(&doctor(&cluster, &[]).await, "producers", &["twin: the engine at", "its own --replica-id"]);
+    let text = doctor(&cluster, &[]).await.text();
+    assert!(text.contains("warning: replica \"twin\"") && text.contains("its own --replica-id"), "{text}");
     drop(engines);
 }
 
@@ -101,14 +102,14 @@ async fn names_a_sidecar_that_has_stopped() {
     wait_for_state(&cluster, TENANT, MODEL, "a registered engine", has_state(State::Active)).await;
     sidecar.kill();
     wait_for_state(&cluster, TENANT, MODEL, "a silent engine", has_state(State::Silent)).await;
-    assert_names(&doctor(&cluster, &[]).await, "producers", &["has stopped", "Restart the sidecar"]);
+    assert_names(&doctor(&cluster, &[]).await, "status", &["have stopped reporting", "restart their sidecars"]);
     // A sidecar with another replica id replaces it. The old registration stays for a while.
     let names = ["--tenant", TENANT, "--replica-id", "new"];
     let _sidecar =
         Process::start(&cluster, &[&["sidecar", "--engine", &engine, "--server", &servers], &names[..]].concat());
     wait_for_state(&cluster, TENANT, MODEL, "the new registration", has_state(State::Active)).await;
     let output = doctor(&cluster, &[]).await;
-    assert!(output.succeeded && output.stdout.contains("is no longer reporting"), "{}", output.text());
+    assert!(output.succeeded && output.stdout.contains("engines are silent"), "{}", output.text());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -73,7 +73,7 @@ async fn finds_nothing_wrong_with_a_sound_set_up() {
     assert!(output.succeeded, "{}\n{}", output.text(), cluster.logs());
     let checks = [
         "nodes",
-        "quorum",
+        "status",
         "clocks",
         "producers",
         "lookups",
@@ -91,7 +91,6 @@ async fn finds_nothing_wrong_with_a_sound_set_up() {
         assert!(line.starts_with(&format!("{check:9}  ok ")), "{check}:\n{}", output.text());
     }
     assert!(output.stdout.contains("the engine reused"), "{}", output.text());
-    assert!(output.stdout.contains("the nodes have looked up only 0 tokens"), "{}", output.text());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -136,7 +135,7 @@ async fn names_policies_and_quotas_that_hide_a_match() {
             policy(json!({"namespace": TENANT, "strategy": {"requireChain": true}})),
             &["require_chain", "Send block_hashes"],
         ),
-        (quota, &["has a quota of 3 prefixes", "Raise maxIndexEntries"]),
+        (quota, &["its quota of 3 prefixes", "prefixd ctl tenant set"]),
     ];
     for (document, parts) in rows {
         push_policies(&cluster.nodes[0].host, &document).await.unwrap();
@@ -160,32 +159,22 @@ async fn names_a_tokenizer_that_differs_from_the_engine() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn warns_of_lost_hits_with_the_reason() {
-    let mut cluster = Cluster::new(1, &[]);
+async fn shows_the_wrong_tenant_of_lookups_at_another_node() {
+    let mut cluster = Cluster::new(2, &[]);
     cluster.start().await;
-    let policy = json!({"version": 7, "policies": [{"namespace": TENANT, "minimumPrefixTokens": 4096}]});
-    push_policies(&cluster.nodes[0].host, &policy).await.unwrap();
     let _engine = start_engine(&cluster, 0, TENANT, MODEL).await;
-    let mut gateway = cluster.nodes[0].client();
-    for first in 0..20 {
-        let request = LookupRouteRequest {
-            model_id: MODEL.into(),
-            tenant_id: TENANT.into(),
-            hash_scheme: "vllm".into(),
-            token_ids: (first..first + 100).collect(),
-            ..LookupRouteRequest::default()
-        };
-        gateway.lookup_route(request).await.unwrap();
-    }
-    push_policies(
-        &cluster.nodes[0].host,
-        &json!({"version": 7, "policies": [{"namespace": TENANT, "minimumPrefixTokens": 1}]}),
-    )
-    .await
-    .unwrap();
+    let request = LookupRouteRequest { tenant_id: "amce".into(), model_id: MODEL.into(), ..Default::default() };
+    let is_reported = async || {
+        cluster.nodes[1].client().lookup_route(request.clone()).await.unwrap();
+        let status = ctl_ok(&cluster, 0, &["status"]).await;
+        if status.contains("names_unknown") { Ok(()) } else { Err(status) }
+    };
+    cluster.wait("the finding", is_reported).await;
     let output = doctor(&cluster, &[]).await;
-    let reason =
-        "0% of 2000 prompt tokens were cached on the recommended engine; 20 of 20 lookups were refused by the gate";
-    assert!(output.succeeded && output.stdout.contains(reason), "{}", output.text());
-    assert!(output.stdout.contains("the gate minimum_prefix_tokens"), "{}", output.text());
+    let names = "name the tenant \"amce\", but producers report only \"acme\"";
+    assert!(output.succeeded && output.stdout.contains(names), "{}", output.text());
+
+    let (_, public_page) = get(format!("{}:8080", cluster.nodes[0].host).parse().unwrap(), "/").await;
+    assert!(public_page.contains("use different names"), "{public_page}");
+    assert!(!public_page.contains("amce") && !public_page.contains(TENANT), "{public_page}");
 }

@@ -87,20 +87,16 @@ async fn names_a_lost_quorum() {
     assert!(doctor(&cluster, &[]).await.succeeded);
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
-    // The second time without a node port: then the metrics tell.
+    let is_named = async || {
+        let output = doctor(&cluster, &[]).await;
+        if output.stdout.contains("See no_quorum") { Ok(output) } else { Err(output.text()) }
+    };
+    let output = cluster.wait("the diagnosis of the lost quorum", is_named).await;
+    assert_names(&output, "status", &["start n1 or n2"]);
+
     let no_node_port = format!("{}:1", cluster.nodes[0].host);
-    let rows: [(&[&str], &[&str]); 2] = [
-        (&[], &["WRITES DOWN", "start n1 or n2", "the nodes accept no reports"]),
-        (&["--admin", &no_node_port], &["no node has a leader", "Start the other nodes"]),
-    ];
-    for (flags, parts) in rows {
-        let is_named = async || {
-            let output = doctor(&cluster, flags).await;
-            if output.stdout.contains("quorum     FAILED") { Ok(output) } else { Err(output.text()) }
-        };
-        let output = cluster.wait("the diagnosis of the lost quorum", is_named).await;
-        assert_names(&output, "quorum", parts);
-    }
+    let output = doctor(&cluster, &["--admin", &no_node_port]).await;
+    assert!(output.stdout.contains("warning: the findings are unknown"), "{}", output.text());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,7 +135,7 @@ async fn finds_the_other_ports_and_the_engines_without_events() {
     cluster.start().await;
     let output = prefixd(&["doctor", "--server", &format!("{host}:9090")]).await;
     for part in
-        ["quorum     ok", "clocks     ok", "enable_kv_cache_events", "picker     ok", "route      ok", "serves m"]
+        ["status     ok", "clocks     ok", "enable_kv_cache_events", "picker     ok", "route      ok", "serves m"]
     {
         assert!(output.succeeded && output.stdout.contains(part), "{part}:\n{}", output.text());
     }

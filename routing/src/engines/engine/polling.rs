@@ -1,12 +1,12 @@
 //! The periodic probe of an engine: which pages it reads, and how their content changes the engine's state.
 
-use crate::accuracy::HitCounts;
 use crate::engines::engine::features::Features;
 use crate::engines::engine::{Engine, MODELS_INTERVAL, RankNumbers};
 use crate::engines::health::{Activity, Condition};
 use crate::engines::load::Change;
 use crate::engines::probe::{Probe, TIMEOUT};
 use crate::engines::service::Service;
+use crate::hit_counts::HitCounts;
 use prefixd_kinds::metrics::Metrics;
 use prefixd_kinds::{Kind, LoadReading};
 use prefixd_net::http_client::HttpClient;
@@ -153,7 +153,6 @@ impl Engine {
             if has_work || state.needed_at.is_none() {
                 state.needed_at = Some(now);
             }
-            state.hit_counts += change.cache;
         });
         change
     }

@@ -3,7 +3,6 @@
 mod features;
 mod gateway;
 mod hit_rate;
-mod waits;
 
 use crate::commands::doctor::report::{Failed, Report};
 use crate::commands::doctor::setup::Setup;
@@ -25,10 +24,7 @@ pub(crate) async fn check(setup: &mut Setup, report: &mut Report) -> Result<(), 
     report.add("route", gateway::check_route(setup).await)?;
     report.add("proxy", Ok(gateway::check_proxy(setup).await))?;
     report.add("request", request::check(setup).await)?;
-    let recent = recent_requests(setup).await;
-    report.add("waits", Ok(waits::check(recent.as_ref())))?;
-    report.add("hit rate", Ok(hit_rate::check(&setup.pages, &setup.model, recent.as_ref())))?;
-    Ok(())
+    report.add("hit rate", Ok(hit_rate::describe(recent_requests(setup).await)))
 }
 
 /// The recent requests to the proxies of all nodes, if a node port answers.

@@ -1,0 +1,130 @@
+//! Findings about registered engines.
+//!
+//! An engine is *silent* if it no longer reports, although it hasn't said that it stops. A block is *unplaced* if the
+//! subscriber of an engine's events doesn't know the blocks before it, and so can't compute its prefix hash.
+
+use crate::finding_codes as codes;
+use prefixd_index::delta::Heartbeat;
+use prefixd_index::engine::{EngineStatus, ReplicaId};
+use prefixd_index::{EngineSummary, View};
+use prefixd_proto::finding::{Finding, Severity};
+use prefixd_raft::producer_names;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A finding needs at least this many unplaced blocks among an engine's recently stored blocks.
+const MIN_UNPLACED_BLOCKS: u32 = 16;
+/// A finding also needs at least this share of unplaced blocks.
+const MIN_UNPLACED_SHARE: f64 = 0.2;
+/// Older heartbeats are ignored.
+const MAX_HEARTBEAT_AGE_US: u64 = 30_000_000;
+/// Time after the registration of a rank within which the engine's other ranks are expected.
+const RANKS_GRACE_US: u64 = 10_000_000;
+/// An engine that has been silent for this long is assumed to have been removed together with its sidecar.
+const GONE_AFTER_US: u64 = 240_000_000;
+
+/// Returns all findings about the registered engines. `now_us` is the cluster time.
+pub(crate) fn findings(view: &View, now_us: u64) -> Vec<Finding> {
+    let engines = view.engines();
+    let mut findings = Vec::from_iter(inactive(&engines, view, now_us));
+    findings.extend(conflicts(&engines));
+    findings.extend(unheard_ranks(&engines, view, now_us));
+    findings.extend(unplaced_blocks(&view.heartbeats(), now_us));
+    findings
+}
+
+fn describe(summary: &&EngineSummary) -> String {
+    producer_names::describe(&summary.engine.registration.id)
+}
+
+/// Reports that no engine is left, or names the engines that have recently become silent.
+fn inactive(engines: &[EngineSummary], view: &View, now_us: u64) -> Option<Finding> {
+    let with_status = |status| engines.iter().filter(move |summary| summary.state.status == status);
+    let mut silent: Vec<_> = with_status(EngineStatus::Silent).collect();
+    let registered_replicas = engines.iter().filter(|summary| view.has_replica(&summary.engine.registration.id));
+    let has_unregistered = view.replica_count() > registered_replicas.count() as u64;
+    let are_all_inactive = !engines.is_empty() && !has_unregistered && with_status(EngineStatus::Active).count() == 0;
+    if are_all_inactive && silent.is_empty() {
+        let fix = "start the engines and their sidecars";
+        return Some(
+            Finding::new(Severity::NoHints, codes::ALL_ENGINES_STOPPED, "all engines have shut down", fix).public(),
+        );
+    }
+    let fix = "if these engines still run, restart their sidecars or check the sidecars' logs";
+    if are_all_inactive {
+        let problem = format!("all engines have stopped reporting: {}", producer_names::list(&silent, describe));
+        return Some(Finding::new(Severity::NoHints, codes::ALL_ENGINES_SILENT, problem, fix));
+    }
+    silent.retain(|summary| now_us.saturating_sub(summary.state.last_report_us) < GONE_AFTER_US);
+    if silent.is_empty() {
+        return None;
+    }
+    let names = producer_names::list(&silent, describe);
+    let problem = format!("some engines are silent, so lookups ignore their caches: {names}");
+    Some(Finding::new(Severity::Degraded, codes::ENGINES_SILENT, problem, fix))
+}
+
+/// Names the active engines whose registration contradicts that of another engine.
+fn conflicts(engines: &[EngineSummary]) -> Option<Finding> {
+    let active = engines.iter().filter(|summary| summary.state.status == EngineStatus::Active);
+    let affected: Vec<_> = active.filter_map(|summary| Some((summary, summary.conflict.as_ref()?))).collect();
+    if affected.is_empty() {
+        return None;
+    }
+    let problem = producer_names::list(&affected, |(summary, conflict)| format!("{}: {conflict}", describe(summary)));
+    let fix = "`prefixd ctl replicas` lists all conflicts";
+    Some(Finding::new(Severity::Degraded, codes::ENGINES_CONFLICT, problem, fix))
+}
+
+/// Names the engines that have more data-parallel ranks than are reported with their address.
+fn unheard_ranks(replicas: &[EngineSummary], view: &View, now_us: u64) -> Option<Finding> {
+    let mut heard: BTreeMap<_, BTreeSet<u32>> = BTreeMap::new();
+    let mut expected = BTreeMap::new();
+    for replica in replicas.iter().filter(|replica| replica.state.status == EngineStatus::Active) {
+        let id = &replica.engine.registration.id;
+        let info = &replica.engine.registration.info;
+        let engine = (&id.tenant, &id.model, &info.address);
+        heard.entry(engine).or_default().insert(info.rank);
+        let is_settled = now_us.saturating_sub(replica.engine.registered_us) >= RANKS_GRACE_US;
+        if is_settled && let Some(heartbeat) = view.heartbeat(id) {
+            expected.entry(engine).or_insert((id, heartbeat.ranks as usize));
+        }
+    }
+    let affected: Vec<_> = expected.into_iter().filter(|(engine, (_, ranks))| heard[engine].len() < *ranks).collect();
+    if affected.is_empty() {
+        return None;
+    }
+    let engines = producer_names::list(&affected, |(engine, (id, ranks))| {
+        format!("{} of {ranks} in the engine with {}", ranks - heard[engine].len(), producer_names::describe(id))
+    });
+    let problem = format!("no events arrive from some data-parallel ranks, so lookups miss their caches: {engines}");
+    let fix = "run a sidecar for each machine of the engine, all with the same --address, and name the machine in \
+               --events and --replay; if they run, check that they can reach the event ports";
+    Some(Finding::new(Severity::Degraded, codes::RANKS_UNHEARD, problem, fix))
+}
+
+/// Share of an engine's recently stored blocks that its subscriber couldn't place; `None` if it is unknown.
+pub(crate) fn unplaced_share(heartbeat: &Heartbeat, now_us: u64) -> Option<f64> {
+    let is_recent = now_us.saturating_sub(heartbeat.at_us) < MAX_HEARTBEAT_AGE_US;
+    heartbeat.unplaced_share().filter(|_| is_recent)
+}
+
+/// Names the engines whose subscribers can't place many of their new blocks.
+fn unplaced_blocks(heartbeats: &[(ReplicaId, Heartbeat)], now_us: u64) -> Option<Finding> {
+    let mut affected = Vec::new();
+    for (id, heartbeat) in heartbeats {
+        let Some(share) = unplaced_share(heartbeat, now_us) else { continue };
+        if heartbeat.unplaced_blocks >= MIN_UNPLACED_BLOCKS && share >= MIN_UNPLACED_SHARE {
+            affected.push((id, share));
+        }
+    }
+    if affected.is_empty() {
+        return None;
+    }
+    let replicas = producer_names::list(&affected, |(id, share)| {
+        format!("{:.0}% on {}", share * 100.0, producer_names::describe(id))
+    });
+    let problem =
+        format!("the index lacks new blocks, because they follow blocks that no subscriber has seen: {replicas}");
+    let fix = "look up the prompts of these engines before sending them, or reset the engines' prefix caches";
+    Some(Finding::new(Severity::Degraded, codes::BLOCKS_UNPLACED, problem, fix))
+}

@@ -1,0 +1,270 @@
+//! The findings about traffic and engines, and the explanations of lookups, on a real index.
+
+use super::traffic::{Traffic, unknown_tenant};
+use super::{engines, lookup};
+use crate::lookup_samples::Sample;
+use prefixd_index::command::{Batch, Command, StampedCommand};
+use prefixd_index::delta::{Chain, Delta, EngineDelta, EntryGroup, SingleHashes, Stats, Update};
+use prefixd_index::engine::{EngineInfo, Registration, ReplicaId, SilentEngine};
+use prefixd_index::policy::PolicySet;
+use prefixd_index::{Gate, Index, LookupRequest, LookupScratch, RankConfig, fingerprint};
+use prefixd_proto::explanations;
+use prefixd_proto::finding::Finding;
+use std::time::{Duration, Instant};
+
+const SECOND_US: u64 = 1_000_000;
+/// Number of requests in a phase of a test, one per second.
+const REQUESTS: u32 = 40;
+
+type Request<'a> = LookupRequest<'a, &'a [u8]>;
+
+fn request(token_ids: &[u32]) -> Request<'_> {
+    LookupRequest { tenant: "acme", model: "llama", scheme: "vllm", token_ids, ..LookupRequest::default() }
+}
+
+fn unique_prompt(number: u32) -> Vec<u32> {
+    vec![10_000 + number; 96]
+}
+
+fn with_system_prompt(number: u32) -> Vec<u32> {
+    (0..1_024).chain(unique_prompt(number)).collect()
+}
+
+fn engine(replica: &str) -> ReplicaId {
+    ReplicaId { tenant: "acme".into(), model: "llama".into(), replica: replica.into() }
+}
+
+/// An index with the registered engines `a` and `b`, in virtual time.
+struct Fleet {
+    index: Index,
+    log_index: u64,
+    now_us: u64,
+    now: Instant,
+    /// The hit rate that the engines report.
+    hit_rate: f32,
+    traffic: Traffic,
+    /// The findings after the latest lookup.
+    findings: Vec<Finding>,
+}
+
+impl Fleet {
+    fn new(hit_rate: f32) -> Self {
+        let mut fleet = Self {
+            index: Index::new(1),
+            log_index: 0,
+            now_us: 1_700_000_000 * SECOND_US,
+            now: Instant::now(),
+            hit_rate,
+            traffic: Traffic::default(),
+            findings: Vec::new(),
+        };
+        fleet.register(engine("a"));
+        fleet.register(engine("b"));
+        fleet
+    }
+
+    fn apply(&mut self, command: Command) {
+        self.log_index += 1;
+        self.index.apply(self.log_index, &StampedCommand { stamp_us: self.now_us, command });
+    }
+
+    fn wait(&mut self, seconds: u64) {
+        self.now_us += seconds * SECOND_US;
+        self.now += Duration::from_secs(seconds);
+        self.apply(Command::Sweep);
+    }
+
+    /// Registers an engine that has cached the system prompt.
+    fn register(&mut self, id: ReplicaId) {
+        let address = format!("http://{}:8000", id.replica);
+        let info = EngineInfo { address, block_tokens: 16, scheme: "vllm".into(), ..EngineInfo::default() };
+        let registration = Registration { number: 1, cluster_id: 1, id: id.clone(), is_new_cache: true, info };
+        self.apply(Command::RegisterEngine(Box::new(registration)));
+        self.compute(id, &with_system_prompt(1_000));
+    }
+
+    fn compute(&mut self, id: ReplicaId, prompt: &[u32]) {
+        self.report(id, fingerprint::chain(prompt, 16).map(fingerprint::to_bytes).collect());
+    }
+
+    fn report(&mut self, id: ReplicaId, hashes: Vec<[u8; 8]>) {
+        let chain = Chain::pack(&hashes, &vec![16; hashes.len()]);
+        let epoch = self.index.view().engine(&id).unwrap().engine.epoch;
+        let update = Update {
+            replica: id.replica,
+            tenant: id.tenant,
+            model: id.model,
+            scheme: "vllm".into(),
+            timestamp_us: 0,
+            entries: vec![EntryGroup { adapter: "".into(), tier: 1, chain, singles: SingleHashes::default() }],
+            stats: Some(Stats { hit_rate: self.hit_rate, ..Stats::default() }),
+        };
+        let sequence = self.log_index;
+        let removed = Vec::new();
+        let delta =
+            EngineDelta { epoch, sequence, period_us: 0, is_cleared: false, removed, update, is_leaving: false };
+        self.apply(Command::Deltas(vec![Batch { session: 1, sequence, deltas: vec![Delta::Engine(delta.into())] }]));
+    }
+
+    fn silence(&mut self, id: ReplicaId) {
+        let known = self.index.view().engine(&id).unwrap();
+        let silent =
+            SilentEngine { id, epoch: known.engine.epoch, sequence: known.state.sequence, since_us: self.now_us };
+        self.apply(Command::SilenceEngine(silent.into()));
+    }
+
+    fn set_quota(&mut self, prefixes: u64) {
+        self.apply(Command::SetPolicy(PolicySet {
+            quotas: [("acme".into(), prefixes)].into(),
+            ..PolicySet::default()
+        }));
+    }
+
+    /// Samples a lookup a second later, and evaluates the samples. Returns the gate of the answer.
+    fn look_up(&mut self, request: Request<'_>) -> Option<Gate> {
+        self.wait(1);
+        let view = self.index.view();
+        let config = RankConfig::default();
+        let gate = view.lookup(&request, self.now_us, &config, &mut LookupScratch::default()).gate;
+        let depths = view.depths(&request, self.now_us, &config);
+        let sample = Sample { at: self.now, ..Sample::new(&request, request.token_ids.len() as i32, gate, depths) };
+        self.findings = self.traffic.evaluate(vec![sample], &view, self.now_us, self.now);
+        gate
+    }
+
+    /// Looks up prompts, each of which engine `a` then computes.
+    fn serve(&mut self, prompt_of: fn(u32) -> Vec<u32>, lookup_of: fn(&[u32]) -> Request<'_>) {
+        for prompt in (0..REQUESTS).map(prompt_of) {
+            self.look_up(lookup_of(&prompt));
+            self.compute(engine("a"), &prompt);
+        }
+    }
+
+    fn explain(&self, prompt: &[u32]) -> String {
+        let explanation = self.index.view().explain(&request(prompt), self.now_us, &RankConfig::default());
+        lookup::advice(&Default::default(), &explanations::response(explanation))
+    }
+
+    fn engine_findings(&self) -> Vec<Finding> {
+        engines::findings(&self.index.view(), self.now_us)
+    }
+}
+
+#[track_caller]
+fn assert_finding(findings: &[Finding], code: &str, parts: &[&str]) {
+    let [finding] = findings else { panic!("not one finding: {findings:?}") };
+    assert_eq!(finding.code.name, code, "{finding}");
+    assert!(finding.is_private);
+    assert!(parts.iter().all(|part| finding.to_string().contains(part)), "{finding}");
+}
+
+#[test]
+fn a_wrong_name_is_shown_beside_the_reported_name_until_it_is_corrected() {
+    let check = |lookup_of: fn(&[u32]) -> Request<'_>, parts: &[&str]| {
+        let mut fleet = Fleet::new(0.9);
+        fleet.serve(with_system_prompt, lookup_of);
+        assert_finding(&fleet.findings, "names_unknown", parts);
+        fleet.serve(with_system_prompt, request);
+        assert_eq!(fleet.findings, []);
+    };
+    check(|ids| Request { tenant: "amce", ..request(ids) }, &["tenant \"amce\"", "only \"acme\""]);
+    check(|ids| Request { model: "", ..request(ids) }, &["model \"\"", "only \"llama\""]);
+    check(|ids| Request { scheme: "own", ..request(ids) }, &["hash scheme \"own\"", "only \"vllm\""]);
+    check(|ids| Request { adapter: "llama", ..request(ids) }, &["adapter \"llama\""]);
+}
+
+#[test]
+fn the_tenant_of_an_extension_needs_a_producer_only_if_other_tenants_have_one() {
+    let view = Fleet::new(0.0).index.view();
+    assert_finding(unknown_tenant("requests", "default", &view).as_slice(), "names_unknown", &["\"acme\""]);
+    assert_eq!(unknown_tenant("requests", "acme", &view), None);
+    assert_eq!(unknown_tenant("requests", "default", &Index::new(1).view()), None);
+}
+
+#[test]
+fn hits_are_missed_until_the_gateway_sends_the_tokens_of_the_engines() {
+    let mut fleet = Fleet::new(0.9);
+    fleet.serve(with_system_prompt, |ids| request(&ids[2..]));
+    assert_finding(&fleet.findings, "hits_missed", &["find 0%", "\"a\"", "hit rate of 90%", "chat template"]);
+    fleet.serve(with_system_prompt, request);
+    assert_eq!(fleet.findings, []);
+}
+
+#[test]
+fn a_full_quota_is_named_as_the_likely_cause_of_misses() {
+    let mut fleet = Fleet::new(0.9);
+    assert!(!fleet.explain(&unique_prompt(0)).contains("quota"));
+    fleet.set_quota(12);
+    fleet.serve(|number| unique_prompt(number % 5), request);
+    assert_finding(&fleet.findings, "hits_missed", &["has reached its quota"]);
+    assert!(fleet.explain(&unique_prompt(0)).contains("its quota of 12 prefixes"));
+}
+
+#[test]
+fn a_fleet_that_is_scaled_to_zero_is_healthy() {
+    let mut fleet = Fleet::new(0.9);
+    fleet.register(ReplicaId { model: "other".into(), ..engine("c") });
+    fleet.silence(engine("a"));
+    fleet.silence(engine("b"));
+    // The registrations expire after the first phase.
+    for gate in [Gate::NoMatch, Gate::UnknownModel] {
+        for prompt in (0..REQUESTS).map(unique_prompt) {
+            assert_eq!(fleet.look_up(request(&prompt)), Some(gate));
+            assert_eq!(fleet.findings, []);
+        }
+        fleet.wait(3_600);
+    }
+}
+
+#[test]
+fn traffic_without_reuse_is_healthy() {
+    let mut fleet = Fleet::new(0.0);
+    fleet.set_quota(12);
+    fleet.serve(unique_prompt, request);
+    assert_eq!(fleet.findings, []);
+}
+
+#[test]
+fn hits_of_clients_that_bypass_the_gateway_are_healthy() {
+    let mut fleet = Fleet::new(0.9);
+    fleet.serve(unique_prompt, request);
+    assert_eq!(fleet.findings, []);
+}
+
+#[test]
+fn a_system_prompt_on_every_replica_is_healthy() {
+    let mut fleet = Fleet::new(0.9);
+    for prompt in (0..REQUESTS).map(with_system_prompt) {
+        assert_eq!(fleet.look_up(request(&prompt)), Some(Gate::RoutingFloor));
+        assert_eq!(fleet.findings, []);
+    }
+}
+
+#[test]
+fn a_replica_that_lacks_its_first_block_is_named() {
+    let mut fleet = Fleet::new(0.0);
+    let prompt = unique_prompt(0);
+    fleet.report(engine("b"), fingerprint::chain(&prompt, 16).skip(1).map(fingerprint::to_bytes).collect());
+    fleet.serve(|_| unique_prompt(0), request);
+    assert_finding(&fleet.findings, "blocks_missing", &["replica \"b\""]);
+}
+
+#[test]
+fn a_silent_engine_is_named_for_less_than_five_minutes() {
+    let mut fleet = Fleet::new(0.0);
+    fleet.silence(engine("b"));
+    assert_finding(&fleet.engine_findings(), "engines_silent", &["replica \"b\""]);
+    fleet.wait(299);
+    assert_eq!(fleet.engine_findings(), []);
+    fleet.silence(engine("a"));
+    assert_finding(&fleet.engine_findings(), "all_engines_silent", &["replica \"a\""]);
+}
+
+#[test]
+fn a_prompt_without_a_resume_point_is_explained() {
+    let mut fleet = Fleet::new(0.0);
+    fleet.report(engine("a"), vec![fingerprint::to_bytes(fingerprint::HYBRID_MARKER)]);
+    fleet.compute(engine("a"), &unique_prompt(0));
+    let advice = fleet.explain(&unique_prompt(0));
+    assert!(advice.contains("no resume point") && !advice.contains("block size"), "{advice}");
+}

@@ -1,0 +1,243 @@
+//! Findings in the [sampled lookups](crate::lookup_samples) of the last minute. They answer three questions:
+//!
+//! 1. Do most lookups name something that no producer reports?
+//! 2. Do matches often end at a block that the index has lost?
+//! 3. Do the engines find far more in their caches than the lookups find in the index?
+
+use crate::advice::lookup::{QUOTA_FIX, REGISTERED_GAP_FIX, UNREGISTERED_GAP_FIX};
+use crate::finding_codes as codes;
+use crate::lookup_samples::{LookupNames, Sample};
+use prefixd_index::engine::{EngineStatus, ReplicaId};
+use prefixd_index::{Gate, LookupRequest, LookupScratch, View};
+use prefixd_proto::finding::{Finding, Severity};
+use prefixd_raft::producer_names::{describe, list, shorten};
+use std::collections::{BTreeMap, HashSet};
+use std::time::{Duration, Instant};
+
+/// Time for which a sample counts.
+const WINDOW: Duration = Duration::from_secs(60);
+/// A finding needs at least this many samples that show its problem.
+const MIN_SAMPLES: usize = 10;
+/// Maximum size of [`Traffic::reported_names`].
+const MAX_REPORTED_NAMES: usize = 4_096;
+/// Gaps are a finding if at least this share of a model's samples with a known block have one.
+const MIN_GAP_SHARE: f64 = 0.05;
+/// Largest difference between the hit rates of the engines and of the lookups that is normal.
+const HIT_RATE_TOLERANCE: f64 = 0.3;
+/// Time after a lookup within which an engine usually computes and reports the prompt.
+const REPORT_TIME: Duration = Duration::from_secs(10);
+/// Gateways and producers compute the same hashes if at least this share of the prompts appear in the index.
+const MIN_INDEXED_SHARE: f64 = 0.25;
+/// Older hit rates of engines are ignored.
+const MAX_STATS_AGE_US: u64 = 30_000_000;
+
+/// The recent samples of one node.
+#[derive(Default)]
+pub(crate) struct Traffic {
+    samples: Vec<Sample>,
+    /// Names of earlier lookups that had a producer. If they have none now, their engines were scaled to zero.
+    reported_names: HashSet<LookupNames>,
+    scratch: LookupScratch,
+}
+
+/// The samples of one tenant and model.
+struct ModelSamples<'a> {
+    tenant: &'a str,
+    model: &'a str,
+    samples: Vec<&'a Sample>,
+}
+
+impl Traffic {
+    /// Adds new samples, forgets old samples, and returns the findings. `now_us` is the cluster time.
+    pub(crate) fn evaluate(&mut self, new: Vec<Sample>, view: &View, now_us: u64, now: Instant) -> Vec<Finding> {
+        self.samples.extend(new);
+        self.samples.retain(|sample| now < sample.at + WINDOW);
+        self.update_from_index(view, now_us);
+
+        let mut unknown = Vec::new();
+        let mut models = BTreeMap::new();
+        for sample in &self.samples {
+            let LookupNames { tenant, model, .. } = &sample.names;
+            if self.reported_names.contains(&sample.names) {
+                let empty = ModelSamples { tenant, model, samples: Vec::new() };
+                models.entry((tenant, model)).or_insert(empty).samples.push(sample);
+            } else {
+                unknown.push(&sample.names);
+            }
+        }
+        let models: Vec<_> = models.into_values().collect();
+
+        let mut findings = Vec::from_iter(unknown_names(&unknown, self.samples.len(), view));
+        findings.extend(missing_blocks(&models));
+        findings.extend(models.iter().find_map(|model| model.missed_hits(view, now_us, now)));
+        findings
+    }
+
+    /// Records which of the sampled names and prompts the index has by now.
+    fn update_from_index(&mut self, view: &View, now_us: u64) {
+        if self.reported_names.len() >= MAX_REPORTED_NAMES {
+            self.reported_names.clear();
+        }
+        for sample in &mut self.samples {
+            let names = sample.names.request();
+            if !self.reported_names.contains(&sample.names) && view.unknown_name(&names).is_none() {
+                self.reported_names.insert(sample.names.clone());
+            }
+            let is_in_index = |prefix_hash: &Vec<u8>| {
+                let request = LookupRequest { prefix_hash, ..names };
+                view.matches(&request, None, now_us, &mut self.scratch, |holders| holders.iter().next().is_some())
+            };
+            sample.was_indexed = sample.was_indexed || sample.last_hashes.iter().any(is_in_index);
+        }
+    }
+}
+
+/// Reports the most frequent of the `unknown` names, if these are the majority of all samples.
+fn unknown_names(unknown: &[&LookupNames], all_samples: usize, view: &View) -> Option<Finding> {
+    if unknown.len() < MIN_SAMPLES || unknown.len() <= all_samples / 2 {
+        return None;
+    }
+    let request = most_frequent(unknown.iter().copied())?.request();
+    let subject = format!("{} of {all_samples} sampled lookups", unknown.len());
+    unknown_name(&subject, &request, view)
+}
+
+/// Reports that an extension serves requests as a tenant without producers, while other tenants have producers.
+/// `subject` names these requests.
+pub fn unknown_tenant(subject: &str, tenant: &str, view: &View) -> Option<Finding> {
+    if view.has_tenant(tenant) {
+        return None;
+    }
+    unknown_name(subject, &LookupRequest { tenant, ..LookupRequest::default() }, view)
+}
+
+/// Shows the unknown name of a request beside the names that producers report; `None` if they report none.
+fn unknown_name(subject: &str, request: &LookupRequest<'_, &[u8]>, view: &View) -> Option<Finding> {
+    let gate = view.unknown_name(request)?;
+    let known = view.known_names(request, gate);
+    if known.is_empty() {
+        return None;
+    }
+    let (kind, name) = match gate {
+        Gate::UnknownTenant => ("tenant", request.tenant),
+        Gate::UnknownModel => ("model", request.model),
+        Gate::UnknownHashScheme => ("hash scheme", request.scheme),
+        _ => ("adapter", request.adapter),
+    };
+    let known = list(&known, |name| format!("{:?}", shorten(name)));
+    let mut problem = format!("{subject} name the {kind} {:?}, but producers report only {known}", shorten(name));
+    if gate != Gate::UnknownTenant {
+        problem += &format!(" for the tenant {:?}", shorten(request.tenant));
+    }
+    let fix = match view.full_quota(request.tenant) {
+        Some(_) => format!("the tenant's quota may have evicted the entries of that {kind}: {QUOTA_FIX}"),
+        None => format!("use the same {kind} in the gateway and in the sidecars, or start the missing engines"),
+    };
+    Some(Finding::new(Severity::Degraded, codes::NAMES_UNKNOWN, problem, fix))
+}
+
+/// Names the replicas whose matches often end at a block that the index has lost.
+fn missing_blocks(models: &[ModelSamples<'_>]) -> Option<Finding> {
+    let mut affected = Vec::new();
+    let mut fix = REGISTERED_GAP_FIX;
+    for model in models {
+        let gaps: Vec<_> = model.samples.iter().filter_map(|sample| sample.gap.as_ref()).collect();
+        let lookups = model.samples.iter().filter(|sample| sample.matched_share > 0.0 || sample.gap.is_some()).count();
+        if gaps.len() < MIN_SAMPLES || (gaps.len() as f64) < MIN_GAP_SHARE * lookups as f64 {
+            continue;
+        }
+        let (replica, is_registered) = most_frequent(gaps.iter().map(|gap| (&gap.replica, gap.is_registered)))?;
+        let replica = describe(&model.replica_id(replica));
+        affected.push(format!("{} of {lookups} sampled lookups, most often for {replica}", gaps.len()));
+        if !is_registered {
+            fix = UNREGISTERED_GAP_FIX;
+        }
+    }
+    if affected.is_empty() {
+        return None;
+    }
+    let replicas = list(&affected, String::clone);
+    let problem = format!("matches end at a missing block, although the index has later blocks: {replicas}");
+    Some(Finding::new(Severity::Degraded, codes::BLOCKS_MISSING, problem, fix))
+}
+
+impl ModelSamples<'_> {
+    fn replica_id(&self, replica: &str) -> ReplicaId {
+        ReplicaId { tenant: self.tenant.into(), model: self.model.into(), replica: replica.into() }
+    }
+
+    /// Reports that the engines find far more than the lookups do.
+    ///
+    /// The hits of the engines may belong to clients that bypass the gateway. The finding therefore also needs evidence
+    /// that the index lacks the gateway's own prompts: they don't appear after their lookups, or the quota is full.
+    fn missed_hits(&self, view: &View, now_us: u64, now: Instant) -> Option<Finding> {
+        let mut samples = self.samples.clone();
+        samples.retain(|sample| sample.at + REPORT_TIME <= now && sample.gate != Some(Gate::NoFullBlock));
+        let indexed = samples.iter().filter(|sample| sample.was_indexed).count();
+        let are_prompts_indexed = indexed as f64 >= MIN_INDEXED_SHARE * samples.len() as f64;
+        let is_quota_full = view.full_quota(self.tenant).is_some();
+        if samples.len() < MIN_SAMPLES || (are_prompts_indexed && !is_quota_full) {
+            return None;
+        }
+
+        let tokens: f64 = samples.iter().map(|sample| sample.tokens).sum();
+        let matched_tokens: f64 = samples.iter().map(|sample| sample.matched_share * sample.tokens).sum();
+        let lookups_rate = matched_tokens / tokens;
+        let engines = self.hit_rates(view, now_us);
+        let engines_rate = engines.iter().map(|(_, rate)| rate).sum::<f64>() / engines.len().max(1) as f64;
+        if engines_rate - lookups_rate <= HIT_RATE_TOLERANCE {
+            return None;
+        }
+
+        let problem = format!(
+            "lookups of tenant {:?} and model {:?} find {:.0}% of their tokens, but the engines ({}) have a hit rate \
+             of {:.0}%",
+            shorten(self.tenant),
+            shorten(self.model),
+            lookups_rate * 100.0,
+            list(&engines, |(id, _)| format!("{:?}", shorten(&id.replica))),
+            engines_rate * 100.0
+        );
+        let fix = likely_causes(&samples, is_quota_full);
+        Some(Finding::new(Severity::Degraded, codes::HITS_MISSED, problem, fix))
+    }
+
+    /// Returns the current hit rate of each active engine, from 0 to 1.
+    fn hit_rates(&self, view: &View, now_us: u64) -> Vec<(ReplicaId, f64)> {
+        let mut rates = Vec::new();
+        for reported in view.replica_stats(self.tenant, self.model) {
+            let id = self.replica_id(&reported.replica);
+            let is_active = view.engine(&id).is_none_or(|engine| engine.state.status == EngineStatus::Active);
+            let is_recent = now_us.saturating_sub(reported.reported_us) < MAX_STATS_AGE_US;
+            if is_active && is_recent && (0.0..=1.0).contains(&reported.stats.hit_rate) {
+                rates.push((id, reported.stats.hit_rate.into()));
+            }
+        }
+        rates
+    }
+}
+
+/// Lists the likely causes of lookups that miss cached prompts, with the next step.
+fn likely_causes(samples: &[&Sample], is_quota_full: bool) -> String {
+    let next_step = "pass such a lookup to `prefixd lookup --explain`";
+    let refusal = most_frequent(samples.iter().map(|sample| sample.gate.filter(|_| sample.last_hashes.is_empty())));
+    if is_quota_full {
+        format!("the tenant has reached its quota, which is the likely cause: {QUOTA_FIX}")
+    } else if let Some(gate) = refusal.flatten() {
+        format!("the gate {} refuses most of these lookups: {next_step}", gate.as_str())
+    } else {
+        format!(
+            "the likely causes are that the gateway uses another chat template, tokenizer, cache salt, adapter or \
+             block size than the engines, that its lookups lack the images, or that the producers lose events: \
+             {next_step}"
+        )
+    }
+}
+
+fn most_frequent<T: Ord>(items: impl Iterator<Item = T>) -> Option<T> {
+    let mut counts: BTreeMap<T, usize> = BTreeMap::new();
+    for item in items {
+        *counts.entry(item).or_default() += 1;
+    }
+    counts.into_iter().max_by_key(|(_, count)| *count).map(|(item, _)| item)
+}

@@ -169,7 +169,7 @@ policies:
   #   file        `document` below
   #   kubernetes  the CachePolicy and CacheTenant resources of all namespaces
   source: push
-  # A node doesn't start with an invalid document. Durations are in nanoseconds.
+  # A node doesn't start with an invalid document. Write evictionTTL with a unit, such as 1h.
   document: { version: 7 }
   # With the source kubernetes: install the definitions of the resources, unless the cluster has them from elsewhere.
   installDefinitions: true

@@ -66,25 +66,26 @@ impl PolicySource {
     }
 }
 
-/// A policy document that was parsed from JSON or YAML.
+/// A policy document that was parsed from JSON or YAML. `Ttl` is the type of `evictionTTL`, which converts to
+/// nanoseconds.
 #[derive(Deserialize)]
 #[serde(transparent)]
-pub struct PolicyDocument(StrictObject<DocumentFields>);
+pub struct PolicyDocument<Ttl>(StrictObject<DocumentFields<Ttl>>);
 
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct DocumentFields {
+struct DocumentFields<Ttl> {
     version: u64,
-    policies: Option<Vec<StrictObject<PolicyFields>>>,
+    policies: Option<Vec<StrictObject<PolicyFields<Ttl>>>>,
     tenants: Option<Vec<StrictObject<TenantFields>>>,
 }
 
 #[derive(Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct PolicyFields {
+struct PolicyFields<Ttl> {
     namespace: Option<String>,
     #[serde(rename = "evictionTTL", skip_serializing_if = "Option::is_none")]
-    eviction_ttl_ns: Option<i64>,
+    eviction_ttl: Option<Ttl>,
     #[serde(skip_serializing_if = "Option::is_none")]
     minimum_prefix_tokens: Option<i32>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -120,16 +121,16 @@ struct TenantFields {
     _isolation_mode: Option<String>,
 }
 
-/// Parses and validates a JSON document.
+/// Parses and validates a JSON document of the contract, whose TTLs are in nanoseconds.
 ///
 /// # Errors
 /// The document is invalid. The error describes the first problem.
 pub fn decode(text: &[u8]) -> Result<PolicySet, PolicyError> {
-    let document: PolicyDocument = serde_json::from_slice(text)?;
+    let document: PolicyDocument<i64> = serde_json::from_slice(text)?;
     document.into_set()
 }
 
-impl PolicyDocument {
+impl<Ttl: Into<i64>> PolicyDocument<Ttl> {
     /// Validates the document and converts it to a policy set. Items that name no tenant are validated and then
     /// ignored. A later item for the same tenant replaces the earlier item. A negative quota counts as 0.
     ///
@@ -173,7 +174,7 @@ pub fn encode(set: &PolicySet) -> String {
     serde_json::to_string(&fields).expect("strings and numbers are serializable")
 }
 
-fn policy_to_fields(tenant: &str, policy: &TenantPolicy) -> PolicyFields {
+fn policy_to_fields(tenant: &str, policy: &TenantPolicy) -> PolicyFields<i64> {
     let to_ns = |us: u64| i64::try_from(us.saturating_mul(1_000)).unwrap_or(MAX_TTL_NS);
     let eviction = match policy.eviction {
         EvictionPolicy::Lfu => "lfu",
@@ -181,7 +182,7 @@ fn policy_to_fields(tenant: &str, policy: &TenantPolicy) -> PolicyFields {
     };
     PolicyFields {
         namespace: Some(tenant.to_owned()),
-        eviction_ttl_ns: policy.ttl_us.map(to_ns),
+        eviction_ttl: policy.ttl_us.map(to_ns),
         minimum_prefix_tokens: policy.minimum_prefix_tokens,
         minimum_matched_tokens: policy.minimum_matched_tokens,
         routing_floor_score: policy.routing_floor_score.map(shortest_f64),
@@ -192,7 +193,11 @@ fn policy_to_fields(tenant: &str, policy: &TenantPolicy) -> PolicyFields {
     }
 }
 
-fn policy_from_fields(namespace: &str, fields: PolicyFields, version: u64) -> Result<TenantPolicy, PolicyError> {
+fn policy_from_fields(
+    namespace: &str,
+    fields: PolicyFields<impl Into<i64>>,
+    version: u64,
+) -> Result<TenantPolicy, PolicyError> {
     let minimum_matched_tokens = match fields.minimum_matched_tokens {
         None | Some(0) if version < FIRST_VERSION_WITH_ZERO_MINIMUM => None,
         None => Some(0),
@@ -207,7 +212,7 @@ fn policy_from_fields(namespace: &str, fields: PolicyFields, version: u64) -> Re
         return Err(PolicyError::ContradictoryStrategy { namespace: namespace.to_owned() });
     }
     Ok(TenantPolicy {
-        ttl_us: fields.eviction_ttl_ns.and_then(ttl_us),
+        ttl_us: fields.eviction_ttl.and_then(|ttl| ttl_us(ttl.into())),
         minimum_prefix_tokens: fields.minimum_prefix_tokens,
         minimum_matched_tokens,
         routing_floor_score,
@@ -363,6 +368,7 @@ mod tests {
             r#"{"version":7,"policies":[{"namespace":"t","minimumPrefixTokens":2147483648}]}"#,
             r#"{"version":7,"policies":[{"namespace":"t","minimumPrefixTokens":1.5}]}"#,
             r#"{"version":7,"policies":[{"namespace":"t","routingFloorScore":1e300}]}"#,
+            r#"{"version":7,"policies":[{"namespace":"t","evictionTTL":"1h"}]}"#,
             r#"{"version":7,"policies":[{"namespace":"t","evictionTTL":9223372036854775808}]}"#,
             r#"{"version":7,"policies":[{"namespace":"t",
                 "strategy":{"requireChain":true,"enableChainMatching":false}}]}"#,

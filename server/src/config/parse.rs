@@ -126,6 +126,11 @@ pub fn duration(range: RangeInclusive<Duration>) -> impl Fn(&str) -> Parsed<Dura
     }
 }
 
+/// Parses the time to live of a tenant's entries.
+pub fn tenant_ttl(given: &str) -> Parsed<Duration> {
+    duration(ms(1_000)..=days(36_500))(given)
+}
+
 /// Parses a number of bytes with or without a unit, such as 8MiB.
 pub fn bytes(range: RangeInclusive<u64>) -> impl Fn(&str) -> Parsed<usize> {
     move |given| match parse_bytes(given) {

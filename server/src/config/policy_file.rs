@@ -1,12 +1,16 @@
 //! The policy file, for clusters without a controller. Each node watches its own copy, but only the replicated policy
 //! set takes effect. The leader proposes the content of its file whenever that differs from the replicated set.
 
+use crate::config::parse::tenant_ttl;
 use prefixd_index::command::Command;
 use prefixd_index::policy::PolicySet;
 use prefixd_net::audit;
 use prefixd_net::read_limited;
 use prefixd_proto::policy::{self, PolicyDocument, PolicyError};
 use prefixd_raft::Node;
+use serde::{Deserialize, Deserializer, de};
+use serde_json::Value;
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -143,21 +147,47 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
 /// # Errors
 /// Invalid content; the message starts with the path.
 pub fn parse(path: &Path, content: &[u8]) -> Result<PolicySet, PolicyFileError> {
-    let is_yaml = path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml");
-    let set = if is_yaml { parse_yaml(content) } else { policy::decode(content).map_err(Cause::from) };
-    set.map_err(|cause| PolicyFileError::new(path, cause))
+    decode(path, content).map_err(|cause| PolicyFileError::new(path, cause))
 }
 
-fn parse_yaml(content: &[u8]) -> Result<PolicySet, Cause> {
-    let document: PolicyDocument = serde_yaml_ng::from_slice(content)?;
+fn decode(path: &Path, content: &[u8]) -> Result<PolicySet, Cause> {
+    let document: PolicyDocument<FileTtl> = match path.extension().and_then(OsStr::to_str) {
+        Some("yaml" | "yml") => serde_yaml_ng::from_slice(content)?,
+        _ => serde_json::from_slice(content).map_err(PolicyError::from)?,
+    };
     Ok(document.into_set()?)
+}
+
+/// The `evictionTTL` of a file in nanoseconds. It is written as a duration such as `1h`, or as the contract's number of
+/// nanoseconds. A positive number below a second is refused, because its author has probably assumed another unit.
+struct FileTtl(i64);
+
+impl<'de> Deserialize<'de> for FileTtl {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let given = Value::deserialize(deserializer)?;
+        let problem = match given.as_i64() {
+            Some(1..1_000_000_000) => "a number means nanoseconds, and the minimum is 1s; add a unit, as in 1h".into(),
+            Some(ns) => return Ok(Self(ns)),
+            None => match tenant_ttl(given.as_str().unwrap_or_default()) {
+                Ok(ttl) => return Ok(Self(i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX))),
+                Err(expected) => format!("expected {expected}"),
+            },
+        };
+        Err(de::Error::custom(format!("evictionTTL {:.64}: {problem}", given.to_string())))
+    }
+}
+
+impl From<FileTtl> for i64 {
+    fn from(ttl: FileTtl) -> Self {
+        ttl.0
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const YAML: &str = "version: 7\npolicies:\n- namespace: team-a\n  evictionTTL: 900000000000\n  eviction: lfu\n  \
+    const YAML: &str = "version: 7\npolicies:\n- namespace: team-a\n  evictionTTL: 15m\n  eviction: lfu\n  \
                         routingFloorScore: 5\n  strategy: {enableTenantHot: false}\ntenants:\n- {tenantID: team-a, \
                         maxIndexEntries: 100}\n";
     const JSON: &str = r#"{"version":7,"policies":[{"namespace":"team-a","evictionTTL":900000000000,"eviction":"lfu",
@@ -172,6 +202,25 @@ mod tests {
             assert_eq!(parse(Path::new(name), YAML.as_bytes()).unwrap(), json, "{name}");
         }
         assert!(parse(Path::new("policy"), YAML.as_bytes()).is_err(), "without .yaml or .yml it is JSON");
+    }
+
+    #[test]
+    fn a_ttl_has_a_unit_and_lasts_at_least_a_second() {
+        for name in ["p.json", "p.yaml"] {
+            let ttl_us = |ttl: &str| {
+                let text = format!(r#"{{"version": 7, "policies": [{{"namespace": "t", "evictionTTL": {ttl}}}]}}"#);
+                parse(Path::new(name), text.as_bytes()).map(|set| set.policies["t"].ttl_us)
+            };
+            assert_eq!(ttl_us(r#""1h30m""#).unwrap(), Some(5_400_000_000));
+            assert_eq!(ttl_us("1000000000").unwrap(), Some(1_000_000));
+            assert_eq!(ttl_us("0").unwrap(), None);
+            assert_eq!(ttl_us("null").unwrap(), None);
+            assert!(ttl_us("3600").unwrap_err().to_string().contains("evictionTTL 3600: a number means nanoseconds"));
+            for wrong in [r#""999ms""#, r#""0s""#, r#""3600""#, r#""-1h""#, r#""999999d""#, "1.5", "true", "[]"] {
+                let error = ttl_us(wrong).unwrap_err().to_string();
+                assert!(error.contains("from 1s to 36500d with a unit"), "{error}");
+            }
+        }
     }
 
     #[test]

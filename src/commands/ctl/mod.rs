@@ -166,7 +166,7 @@ impl Command {
 /// Invalid flags, no response, or an error response.
 pub async fn run(args: &Args) -> Result<ExitCode> {
     if let Command::Policy(PolicyCommand::Validate { file }) = &args.command {
-        return policy::validate(file, args.json);
+        return policy::validate(args, file);
     }
     if let Command::Backup(backup) = &args.command {
         backup.check_file()?;
@@ -214,7 +214,7 @@ async fn send(args: &Args, mut node: AdminClient<Channel>) -> Result<ExitCode> {
         Command::Template(command) => template::run(args, command, node).await,
         Command::Policy(PolicyCommand::Get) => policy::get(args, node).await,
         Command::Policy(PolicyCommand::Set { file }) => policy::set(args, file, node).await,
-        Command::Policy(PolicyCommand::Validate { file }) => policy::validate(file, args.json),
+        Command::Policy(PolicyCommand::Validate { file }) => policy::validate(args, file),
     }
 }
 

@@ -249,7 +249,7 @@ fn wrong_values_are_refused() {
         (json!({"fullnameOverride": "1st"}), "begins the names of Services"),
         (json!({"gateway": {"provider": "gke"}}), "proxy-only subnet"),
         (json!({"gateway": {"namespaces": ["edge"]}}), "networkPolicy.clientNamespaces"),
-        (json!({"policies": {"document": {"policies": [{"namespace": "a", "evictionTTL": "1m"}]}}}), "evictionTTL"),
+        (json!({"policies": {"document": {"policies": [{"namespace": "a", "evictionTTL": 3600}]}}}), "evictionTTL"),
         (json!({"policies": {"controller": {"serviceAccount": "a"}}}), "needs policies.controller.namespace"),
         (json!({"policies": {"controller": {"namespace": "a", "serviceAccount": "a"}}}), "needs a secret"),
         (json!({"policies": {"controller": {"namespace": "a", "plaintext": true}}}), "needs a secret"),

@@ -9,7 +9,7 @@ use prefixd_index::command::{Batch, ClusterMeta, Command, EntryAccesses, Probe, 
 use prefixd_index::delta::{Chain, Delta, EntryGroup, Event, EventKind, PackedHashes, Stats, Update};
 use prefixd_index::engine::{EngineInfo, Registration, ReplicaId};
 use prefixd_index::overrides::{Action, EngineOverride, EngineOverrides};
-use prefixd_index::policy::PolicySet;
+use prefixd_index::policy::{PolicySet, TenantChange};
 use prefixd_index::shares::EntryWeights;
 use prefixd_index::template::{TemplateChange, TemplateId};
 use prefixd_proto::inferencecache as wire;
@@ -331,6 +331,8 @@ fn commands() -> Vec<Command> {
             is_new_cache: false,
             info: EngineInfo { scheme: "s".into(), block_tokens: 16, ..EngineInfo::default() },
         })),
+        Command::ChangeTenant(TenantChange { tenant: "t".into(), quota: Some(Some(3)), ttl_us: Some(None) }),
+        Command::ClearReplicas(vec![ReplicaId { tenant: "t".into(), model: "m".into(), replica: "r".into() }]),
         Command::SetEntryWeights(EntryWeights([("t".to_owned(), 60_000)].into())),
         Command::SetEngineOverrides(EngineOverrides {
             revision: 1,

@@ -10,7 +10,7 @@ spec:
 ---
 apiVersion: inferencecache.io/v1alpha1
 kind: CacheTenant
-metadata: { name: team-a }
+metadata: { name: acme }
 spec:
-  tenantID: team-a
+  tenantID: acme
   quota: { maxIndexEntries: 100 }

@@ -5,9 +5,9 @@
 //! fields and variants, and stores an absent limit as 0.
 
 use crate::delta::Delta;
-use crate::engine::{Registration, SilentEngine};
+use crate::engine::{Registration, ReplicaId, SilentEngine};
 use crate::overrides::EngineOverrides;
-use crate::policy::PolicySet;
+use crate::policy::{PolicySet, TenantChange};
 use crate::restore::RestoreStep;
 use crate::shares::EntryWeights;
 use crate::template::TemplateChange;
@@ -53,6 +53,10 @@ pub enum Command {
     SetEntryWeights(EntryWeights),
     /// A step of a restore.
     Restore(Box<RestoreStep>),
+    /// Changes the quota or TTL of one tenant. Unlike [`Command::SetPolicy`], it can't undo a concurrent change of another.
+    ChangeTenant(TenantChange),
+    /// Clears replicas for an operator. Unlike an ALL_CLEARED event, it makes registered engines report all blocks again.
+    ClearReplicas(Vec<ReplicaId>),
 }
 
 /// The deltas of the reports that one node accepted, in order.

@@ -53,6 +53,7 @@ pub use lookup::reason::{Gate, Reason};
 pub use lookup::request::{LookupAnswer, LookupRequest, Prompt, ReplicaScore};
 pub use lookup::response::{AnswerRef, ScoreRef};
 pub use lookup::scratch::LookupScratch;
+pub use lookup::tenants::TenantStatus;
 pub use lookup::view::{ClusterEpoch, View};
 pub use prefixd_fingerprint as fingerprint;
 pub use snapshot::{LoadError, RecordDigest, SnapshotAborted, SnapshotInfo, SnapshotRecord, SnapshotSlice};

@@ -34,7 +34,7 @@ pub const MAX_SPANS_READ: usize = 1 << 20;
 pub const MAX_ACCESSES: usize = 1 << 16;
 
 /// True if the name of a replica, tenant, model or hash scheme has a valid length.
-pub(crate) fn is_valid_name(name: &str) -> bool {
+pub fn is_valid_name(name: &str) -> bool {
     (1..=MAX_ID_BYTES).contains(&name.len())
 }
 

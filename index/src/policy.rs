@@ -3,13 +3,24 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// All policies and quotas. Always replaced as a whole.
+/// All policies and quotas.
 #[derive(Clone, Debug, PartialEq, Default, Serialize, Deserialize)]
 pub struct PolicySet {
     /// Policies by tenant.
     pub policies: BTreeMap<String, TenantPolicy>,
     /// Maximum number of prefixes by tenant; 0 allows none.
     pub quotas: BTreeMap<String, u64>,
+}
+
+/// A change of one tenant's quota and TTL. In both fields, `None` keeps the value, and `Some(None)` removes it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TenantChange {
+    /// Tenant.
+    pub tenant: String,
+    /// Maximum number of prefixes.
+    pub quota: Option<Option<u64>>,
+    /// Time to live of entries in microseconds.
+    pub ttl_us: Option<Option<u64>>,
 }
 
 /// Policy of a tenant. `None` uses the default of the node or cluster.

@@ -19,7 +19,7 @@ use prefixd_index::engine::{
 };
 use prefixd_index::overrides::{Action, EngineOverride, EngineOverrides};
 use prefixd_index::period::Period;
-use prefixd_index::policy::{EvictionPolicy, PolicySet, Strategy, TenantPolicy};
+use prefixd_index::policy::{EvictionPolicy, PolicySet, Strategy, TenantChange, TenantPolicy};
 use prefixd_index::restore::{RestoreAction, RestoreProgress, RestoreStep};
 use prefixd_index::shares::EntryWeights;
 use prefixd_index::snapshot::{EntryPage, EntryRun, PartitionName, ReplicaName, SessionRow, SnapshotHeader, StatsRow};
@@ -155,7 +155,7 @@ fn meta() -> ClusterMeta {
 }
 
 /// Name and example of each command.
-fn commands() -> [(&'static str, Command); 14] {
+fn commands() -> [(&'static str, Command); 16] {
     let (tenant, model, scheme) = ("acme".to_owned(), "llama".to_owned(), "vllm".to_owned());
     let entry_accesses = EntryAccesses {
         tenant,
@@ -195,6 +195,11 @@ fn commands() -> [(&'static str, Command); 14] {
             })),
         ),
         ("set-entry-weights", Command::SetEntryWeights(weights())),
+        (
+            "change-tenant",
+            Command::ChangeTenant(TenantChange { tenant: "acme".into(), quota: Some(Some(100)), ttl_us: Some(None) }),
+        ),
+        ("clear-replicas", Command::ClearReplicas(vec![registration().id])),
     ]
 }
 

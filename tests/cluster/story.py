@@ -400,9 +400,10 @@ class Story:
             report(self.namespace, "b", "03")
             wait_until("the prefix matches", lambda: answers("PREFIX_MATCH"))
             self.runbook("Set policies and quotas")
+            self.runbook("Set policies and quotas", 1)
             wait_until("the policy applies on every node", lambda: answers("NO_HINT"))
-            report("team-a", "a", ",".join(f"{n:04x}" for n in range(150)))
-            wait_until("the quota is enforced", lambda: kubectl("get ct team-a -o jsonpath={.status.indexEntries}") == "100")
+            report("acme", "a", ",".join(f"{n:04x}" for n in range(150)))
+            wait_until("the quota is enforced", lambda: kubectl("get ct acme -o jsonpath={.status.indexEntries}") == "100")
             assert int(kubectl("get cacheindex --no-headers").split()[1]) > 100
             assert "reserved" in apply(resource("CacheTenant", "probe", {"tenantID": "inferencecache.io/probe"}), check=False)
             apply(resource("CachePolicy", "wrong", {"evictionTTL": "soon"}))

@@ -12,6 +12,7 @@ mod one_address;
 mod replicas;
 mod telemetry;
 mod templates;
+mod tenants;
 mod top;
 mod wrong_ports;
 

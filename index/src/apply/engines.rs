@@ -20,6 +20,8 @@ use std::sync::Arc;
 const MAX_LEAVING_US: u64 = 180_000_000;
 /// The stored sequence number of an engine that hasn't reported since it registered.
 const BEFORE_FIRST_REPORT: u64 = 0;
+/// Cluster id in the registration of a cleared engine. No cluster has it, so its producer must register again.
+const CLEARED_CLUSTER_ID: u128 = u128::MAX;
 
 impl Index {
     /// Registers an engine, or replaces its registration. A retry has the same random `number`, and changes nothing.
@@ -129,6 +131,33 @@ impl Index {
             EngineStatus::Silent => inactive_us >= ttl_us,
             EngineStatus::Leaving => inactive_us >= ttl_us.min(MAX_LEAVING_US),
         }
+    }
+
+    /// Clears replicas, and makes their registered producers register again and resend all blocks. An inactive engine
+    /// loses its registration. An active engine stays listed meanwhile, because gateways need its address.
+    pub(crate) fn clear_replicas(&mut self, ids: &[ReplicaId]) {
+        let tables = Arc::clone(&self.tables);
+        let guard = CatalogGuard::new(&tables);
+        for id in ids {
+            if let Some(replica) = self.find_replica(&guard, &id.tenant, &id.model, &id.replica) {
+                self.clear_replica(&guard, &replica);
+            }
+        }
+        let engines = tables.engines.load_full();
+        let mut active = Vec::new();
+        let mut inactive = Vec::new();
+        for shared in engines.iter().filter(|shared| ids.contains(shared.id())) {
+            if shared.is_active() {
+                let mut engine = shared.engine.clone();
+                engine.registration.cluster_id = CLEARED_CLUSTER_ID;
+                // The engine's heartbeat is dropped, so an earlier time would make it look silent.
+                active.push((engine, EngineState { last_report_us: self.time_us, ..**shared.state.load() }));
+            } else {
+                inactive.push(shared);
+            }
+        }
+        self.set_engines(active);
+        self.remove_engines(&guard, &inactive);
     }
 
     /// Removes registrations, and clears their replicas.

@@ -209,6 +209,8 @@ impl Index {
             Command::SetEngineOverrides(overrides) => self.set_overrides(overrides),
             Command::SetEntryWeights(weights) => self.set_entry_weights(weights),
             Command::Restore(step) => self.apply_restore(log_index, step, &mut applied),
+            Command::ChangeTenant(change) => self.change_tenant(change),
+            Command::ClearReplicas(replicas) => self.clear_replicas(replicas),
         }
         self.period.has_evictions |= applied.evictions.has_cap_or_quota_evictions();
         self.period.advance(self.time_us, self.meta.entry_cap());

@@ -7,7 +7,7 @@ use crate::catalog::settings::{self, LookupSettings};
 use crate::command::ClusterMeta;
 use crate::digest;
 use crate::limits::is_valid_name;
-use crate::policy::{EvictionPolicy, PolicySet};
+use crate::policy::{EvictionPolicy, PolicySet, TenantChange, TenantPolicy};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -26,6 +26,23 @@ impl Index {
         self.policies = new;
         self.update_tenants();
         self.publish_settings();
+    }
+
+    /// Changes the quota or TTL of one tenant. A policy that no longer sets anything is removed.
+    pub(crate) fn change_tenant(&mut self, change: &TenantChange) {
+        let mut set = self.policies.clone();
+        match change.quota {
+            Some(Some(quota)) => _ = set.quotas.insert(change.tenant.clone(), quota),
+            Some(None) => _ = set.quotas.remove(&change.tenant),
+            None => {}
+        }
+        if let Some(ttl_us) = change.ttl_us {
+            let policy = TenantPolicy { ttl_us, ..set.policies.remove(&change.tenant).unwrap_or_default() };
+            if policy != TenantPolicy::default() {
+                set.policies.insert(change.tenant.clone(), policy);
+            }
+        }
+        self.set_policies(&set);
     }
 
     /// Applies the current policies to the state of all tenants.

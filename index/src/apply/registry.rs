@@ -286,6 +286,7 @@ impl Index {
             is_reserved: name == RESERVED_TENANT,
             entries: Counter::default(),
             prefixes: Counter::default(),
+            evicted_entries: Counter::default(),
         });
         self.tenants.insert(TenantState {
             shared: Arc::clone(&tenant),

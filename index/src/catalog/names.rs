@@ -33,6 +33,8 @@ pub(crate) struct Tenant {
     pub(crate) entries: Counter,
     /// Distinct prefixes, including those of dead entries.
     pub(crate) prefixes: Counter,
+    /// Entries that the quota or the cap has evicted. Not part of the replicated state.
+    pub(crate) evicted_entries: Counter,
 }
 
 /// Model with entries or stats of any tenant.

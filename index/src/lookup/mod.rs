@@ -43,6 +43,7 @@ pub(crate) mod scoring;
 pub(crate) mod scratch;
 pub(crate) mod search;
 pub(crate) mod sort;
+pub(crate) mod tenants;
 pub(crate) mod thresholds;
 pub(crate) mod view;
 pub(crate) mod weight_rule;

@@ -22,6 +22,7 @@ use crate::lookup::resolve;
 use crate::lookup::response::AnswerRef;
 use crate::lookup::scratch::LookupScratch;
 use crate::lookup::search::Search;
+use crate::lookup::tenants::{self, TenantStatus};
 use crate::overrides::EngineOverrides;
 use crate::policy::PolicySet;
 use crate::store::chain_lookup;
@@ -191,6 +192,11 @@ impl View {
     /// All replicas by tenant, model and name, without the reserved tenant. Doesn't scan the entries.
     pub fn replicas(&self) -> Vec<ReplicaStatus> {
         aggregates::replicas(&self.tables)
+    }
+
+    /// All tenants that have replicas, a policy or a quota: first those with a full quota, and then the largest.
+    pub fn tenants(&self) -> Vec<TenantStatus> {
+        tenants::list(&self.tables)
     }
 
     /// Calls `each` with every registered engine of a tenant, by model and replica.

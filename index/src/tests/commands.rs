@@ -6,7 +6,7 @@ use crate::delta::{
     Stats, Update,
 };
 use crate::engine::{EngineInfo, Registration, ReplicaId};
-use crate::policy::{EvictionPolicy, PolicySet, Strategy, TenantPolicy};
+use crate::policy::{EvictionPolicy, PolicySet, Strategy, TenantChange, TenantPolicy};
 use crate::shares::{EntryWeights, USUAL_WEIGHT};
 use crate::template::{TemplateChange, TemplateId};
 use crate::tests::TestRng;
@@ -338,7 +338,12 @@ impl CommandGenerator {
             89..94 => Command::AccessCounts((0..1 + self.rng.below(3)).map(|_| self.entry_accesses()).collect()),
             94..96 => Command::ChangeTemplate(self.template_change()),
             96 => Command::Audit,
-            97 => Command::SetPolicy(self.policies()),
+            97 => Command::ChangeTenant(TenantChange {
+                tenant: self.name(&TENANTS).to_owned(),
+                quota: *self.rng.choose(&[None, Some(None), Some(Some(5))]),
+                ttl_us: *self.rng.choose(&[None, Some(None), Some(Some(50))]),
+            }),
+            98 => Command::ClearReplicas((0..self.rng.below(8)).map(|_| self.registration().id).collect()),
             _ => Command::Probe(Probe {
                 replica: self.name(&["__probe-a", "__probe-b", ""]).to_owned(),
                 model: self.name(&MODELS).to_owned(),

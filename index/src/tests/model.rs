@@ -84,6 +84,17 @@ impl Model {
                 self.policies.policies.retain(|name, _| !name.is_empty() && name.len() <= 1024);
                 self.policies.quotas.retain(|name, _| !name.is_empty() && name.len() <= 1024);
             }
+            Command::ChangeTenant(change) if change.tenant.is_empty() || change.tenant.len() > 1024 => {}
+            Command::ChangeTenant(change) => {
+                let PolicySet { policies, quotas } = &mut self.policies;
+                let quota = change.quota.unwrap_or(quotas.remove(&change.tenant));
+                quotas.extend(quota.map(|quota| (change.tenant.clone(), quota)));
+                if let Some(ttl_us) = change.ttl_us {
+                    policies.entry(change.tenant.clone()).or_default().ttl_us = ttl_us;
+                    policies.retain(|name, policy| *name != change.tenant || *policy != Default::default());
+                }
+            }
+            Command::ClearReplicas(ids) => ids.iter().for_each(|id| self.clear_for_operator(&who(id))),
             Command::AccessCounts(accesses) => {
                 accesses.iter().for_each(|entry_accesses| self.entry_accesses(entry_accesses))
             }
@@ -179,6 +190,17 @@ impl Model {
             }
         }
         self.engines.insert(who(&new.id), (RegisteredEngine { registration, epoch, registered_us, displaced }, state));
+    }
+
+    fn clear_for_operator(&mut self, who: &Who) {
+        match self.engines.get_mut(who) {
+            Some((engine, state)) if state.status == EngineStatus::Active => {
+                engine.registration.cluster_id = u128::MAX;
+                state.last_report_us = self.time;
+                self.clear(who);
+            }
+            _ => self.unregister(who),
+        }
     }
 
     fn unregister(&mut self, who: &Who) {

@@ -10,14 +10,15 @@ use crate::state::published::StateDigest;
 use crate::write::error::{CommittedCommand, SubmitError};
 use futures::stream::BoxStream;
 use prefixd_index::command::Command;
-use prefixd_index::limits::MAX_TEMPLATES;
+use prefixd_index::limits::{MAX_TEMPLATES, RESERVED_TENANT, is_valid_name};
+use prefixd_index::policy::TenantChange;
 use prefixd_index::template::{Template, TemplateChange, TemplateId};
-use prefixd_index::{EntryFilter, View};
+use prefixd_index::{EntryFilter, ReplicaStatus, View};
 use prefixd_net::audit::AuditLine;
 use prefixd_proto::admin as wire;
 use prefixd_proto::admin::admin_server::{Admin, AdminServer};
 use prefixd_proto::{engines, grpc_timeout, policy};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
@@ -28,6 +29,8 @@ const MAX_SWEEPS: u64 = 100_000;
 const MAX_TENANT_MODELS: usize = 1_000;
 /// Maximum size of a request. A lookup may have many hashes.
 const MAX_REQUEST_BYTES: usize = 16 << 20;
+/// Maximum number of replicas in a [`Command::ClearReplicas`], which bounds the size of its log entry.
+const REPLICAS_PER_CLEAR: usize = 64;
 
 type ChangeResult = Result<Response<wire::ChangeResponse>, Status>;
 
@@ -92,6 +95,51 @@ impl AdminService {
         let set = policy::decode(document.as_bytes()).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let committed = self.propose(Command::SetPolicy(set), deadline).await?;
         Ok(wire::SetPolicyResponse { index: committed.index })
+    }
+
+    /// Returns the log index of the change.
+    async fn commit_tenant_change(&self, request: &Request<wire::ChangeTenantRequest>) -> Result<u64, Status> {
+        self.node.policy_source().check_push().map_err(|error| Status::failed_precondition(error.to_string()))?;
+        let wire::ChangeTenantRequest { tenant, quota, ttl_us, allow_new } = request.get_ref().clone();
+        if !is_valid_name(&tenant) || tenant == RESERVED_TENANT {
+            return Err(Status::invalid_argument("the tenant's name is empty, too long or reserved"));
+        }
+        if !allow_new && !self.node.view().tenants().iter().any(|known| known.tenant == tenant) {
+            return Err(Status::not_found(format!("there is no tenant {tenant:?}; pass --new to limit it in advance")));
+        }
+        let quota = quota.map(|limit| limit.value);
+        let ttl_us = ttl_us.map(|limit| limit.value);
+        let command = Command::ChangeTenant(TenantChange { tenant, quota, ttl_us });
+        Ok(self.propose(command, deadline(request)).await?.index)
+    }
+
+    /// Lists the matching replicas, and clears them if the request is confirmed. After an error, some may be cleared.
+    async fn clear_matching(&self, request: &Request<wire::ClearRequest>) -> Result<wire::ClearResponse, Status> {
+        let deadline = deadline(request);
+        let wire::ClearRequest { tenant, model, replica, confirmed } = request.get_ref();
+        let matches = |wanted: &Option<String>, name: &str| wanted.as_deref().is_none_or(|wanted| wanted == name);
+        let mut ids = Vec::new();
+        let mut replicas = Vec::new();
+        for ReplicaStatus { id, entries, .. } in self.node.view().replicas() {
+            if matches(tenant, &id.tenant) && matches(model, &id.model) && matches(replica, &id.replica) {
+                ids.push(id.clone());
+                replicas.push(wire::ClearedReplica {
+                    tenant: id.tenant,
+                    model: id.model,
+                    replica: id.replica,
+                    entries,
+                });
+            }
+        }
+        if ids.is_empty() {
+            return Err(Status::not_found("no replica in the index has these names; see `prefixd ctl replicas`"));
+        }
+        if *confirmed {
+            for chunk in ids.chunks(REPLICAS_PER_CLEAR) {
+                self.propose(Command::ClearReplicas(chunk.to_vec()), deadline).await?;
+            }
+        }
+        Ok(wire::ClearResponse { replicas })
     }
 
     async fn commit_template(
@@ -168,7 +216,12 @@ impl Admin for AdminService {
         audit("GetPolicy", &request).finish("ok");
         let view = self.node.view();
         let applied_index = view.status().applied_index;
-        let document = policy::encode(&view.policies());
+        let mut set = view.policies();
+        // No version of the document can express both an unset minimum and a minimum of 0.
+        for policy in set.policies.values_mut() {
+            policy.minimum_matched_tokens.get_or_insert(self.node.inner.context.config.rank.minimum_matched_tokens);
+        }
+        let document = policy::encode(&set);
         let source = self.node.policy_source().to_string();
         Ok(Response::new(wire::GetPolicyResponse { document, source, applied_index }))
     }
@@ -180,6 +233,35 @@ impl Admin for AdminService {
         let line = audit("SetPolicy", &request);
         let replaced = self.replace_policies(&request.get_ref().document, deadline(&request)).await;
         line.finish_call(replaced).map(Response::new)
+    }
+
+    async fn list_tenants(
+        &self,
+        request: Request<wire::ListTenantsRequest>,
+    ) -> Result<Response<wire::ListTenantsResponse>, Status> {
+        audit("ListTenants", &request).finish("ok");
+        let measured = self.node.inner.context.state.measure().await?;
+        let bytes: BTreeMap<&str, u64> = measured.tenants.iter().map(|row| (&*row.tenant, row.bytes)).collect();
+        let mut tenants = self.node.view().tenants();
+        for row in &mut tenants {
+            row.memory_bytes = bytes.get(row.tenant.as_str()).copied();
+        }
+        let document = serde_json::to_string(&tenants).expect("strings and numbers are serializable");
+        Ok(Response::new(wire::ListTenantsResponse { document }))
+    }
+
+    async fn change_tenant(
+        &self,
+        request: Request<wire::ChangeTenantRequest>,
+    ) -> Result<Response<wire::SetPolicyResponse>, Status> {
+        let line = audit_with_message("ChangeTenant", &request);
+        let index = line.finish_call(self.commit_tenant_change(&request).await)?;
+        Ok(Response::new(wire::SetPolicyResponse { index }))
+    }
+
+    async fn clear(&self, request: Request<wire::ClearRequest>) -> Result<Response<wire::ClearResponse>, Status> {
+        let line = audit_with_message("Clear", &request);
+        line.finish_call(self.clear_matching(&request).await).map(Response::new)
     }
 
     async fn list_templates(

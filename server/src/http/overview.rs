@@ -15,6 +15,8 @@ use prefixd_raft::UNKNOWN_STALE_MS;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+/// Maximum length of [`Overview::quotas`].
+const MAX_QUOTAS: usize = 20;
 /// Time for which an overview is cached, so that many callers cost no more than one.
 const MAX_AGE: Duration = Duration::from_secs(1);
 /// Maximum size of the names and addresses of the engines in bytes.
@@ -146,6 +148,7 @@ impl Overviews {
             has_extension: loaded.extension.is_some(),
             events,
             index_summary: activity.index_summary().expect("the activity includes this node"),
+            quotas: node.view().tenants().into_iter().filter(|row| row.quota.is_some()).take(MAX_QUOTAS).collect(),
             traffic: activity.last_hour(),
         };
         let json = match &loaded.extension {

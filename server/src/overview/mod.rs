@@ -9,6 +9,7 @@ pub mod events;
 
 use crate::metrics::traffic::LastHour;
 use events::Event;
+use prefixd_index::TenantStatus;
 use prefixd_proto::finding::Finding;
 use serde::{Deserialize, Serialize};
 
@@ -44,6 +45,8 @@ pub struct Overview {
     pub engine_count: u64,
     /// Size and current traffic of the index.
     pub index_summary: IndexSummary,
+    /// Up to 20 tenants that have a quota: first those whose quota is full, and then the largest.
+    pub quotas: Vec<TenantStatus>,
     /// Traffic in the last hour, of all nodes whose [`NodeRow::usage`] is known.
     pub traffic: LastHour,
     /// True if gateways have made lookups at any node.

@@ -2,6 +2,7 @@
 //! opens a data directory.
 
 mod backup;
+mod clear;
 mod entries;
 pub(crate) mod format;
 mod input_file;
@@ -13,6 +14,7 @@ mod replicas;
 mod restore;
 mod status;
 mod template;
+mod tenant;
 
 use crate::commands::ports::Discovery;
 use crate::commands::router::ctl::engine::EngineArgs;
@@ -107,6 +109,10 @@ enum Command {
         /// Value of the x-request-id header of the request or its response
         id: String,
     },
+    /// Remove the entries of a tenant, a model or an engine from the index
+    ///
+    /// Policies, quotas and templates stay. The engines keep their caches, so a running engine will report again.
+    Clear(clear::Clear),
     /// Remove all expired entries now
     Sweep,
     /// Save a backup of the cluster's state to a file or to standard output
@@ -121,6 +127,9 @@ enum Command {
     /// The node keeps its data, and nodes with empty data directories join it. The command is refused if a quorum may be
     /// alive, or if another node has newer data.
     Recover(recover::Recover),
+    /// List the tenants, and change the quota or TTL of one tenant
+    #[command(subcommand)]
+    Tenant(tenant::TenantCommand),
     /// Show, set and validate policies and quotas of tenants
     #[command(subcommand)]
     Policy(PolicyCommand),
@@ -149,9 +158,11 @@ impl Command {
             | Self::Request { .. }
             | Self::Backup(_) => false,
             Self::Restore(command) => command.yes,
+            Self::Clear(command) => command.yes,
             Self::Recover(command) => command.yes,
             Self::Compare(command) => command.changes_state(),
             Self::Engine(command) => command.changes_state(),
+            Self::Tenant(command) => !matches!(command, tenant::TenantCommand::List),
             Self::Policy(command) => matches!(command, PolicyCommand::Set { .. }),
             Self::Template(command) => !matches!(command, TemplateCommand::List { .. }),
             Self::Member(command) => !matches!(command, MemberCommand::List),
@@ -211,6 +222,8 @@ async fn send(args: &Args, mut node: AdminClient<Channel>) -> Result<ExitCode> {
         Command::Backup(backup) => backup::run(args, backup, node).await,
         Command::Restore(command) => command.run(args, node).await,
         Command::Recover(command) => command.run(args, node).await,
+        Command::Clear(command) => clear::run(args, command, node).await,
+        Command::Tenant(command) => tenant::run(args, command, node).await,
         Command::Template(command) => template::run(args, command, node).await,
         Command::Policy(PolicyCommand::Get) => policy::get(args, node).await,
         Command::Policy(PolicyCommand::Set { file }) => policy::set(args, file, node).await,

@@ -254,7 +254,7 @@ mod tests {
         let overview = json!({
             "node": "n0", "release": "0.1.0", "verdict": verdict, "nodes": [node("n0", Some(true)), node("n2", None)],
             "engines": engines, "engine_count": 3, "traffic": traffic, "index_summary": index,
-            "has_lookups": false, "has_extension": false,
+            "has_lookups": false, "has_extension": false, "quotas": [],
             "requests": Summary::default(), "slowest": [], "latest": [], "events": [], "findings": findings,
         });
         serde_json::from_value(overview).unwrap()

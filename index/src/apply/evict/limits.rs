@@ -11,6 +11,7 @@ use crate::apply::order::eviction_order::VictimKey;
 use crate::apply::registry::CatalogGuard;
 use crate::period;
 use crate::store::RankBy;
+use std::sync::Arc;
 
 /// The entries that a tenant has to lose.
 #[derive(Copy, Clone)]
@@ -103,6 +104,7 @@ impl Index {
         applied: &mut Applied,
     ) -> u64 {
         let Some(candidate) = self.first_victim(excess.tenant) else { return 0 };
+        let tenant = Arc::clone(&self.tenants[excess.tenant].shared);
         let rank_by = self.tenants[excess.tenant].rank_by();
         // Evicting from a single replica must stop at the rank of the next replica's victim.
         let bound = self.orders.victims.iter(excess.tenant).nth(1).map(VictimKey::rank);
@@ -111,6 +113,7 @@ impl Index {
         if rank_by == RankBy::Age && *skipped_group != group {
             if let Some(evicted_count) = self.evict_same_age_victims(guard, excess, seen_us, budget) {
                 applied.evictions.lru_cap += evicted_count;
+                tenant.evicted_entries.add(evicted_count);
                 return evicted_count;
             }
             *skipped_group = group;
@@ -124,6 +127,7 @@ impl Index {
             RankBy::Accesses => applied.evictions.lfu_cap += evicted_count,
             RankBy::Age => applied.evictions.lru_cap += evicted_count,
         }
+        tenant.evicted_entries.add(evicted_count);
         evicted_count
     }
 

@@ -78,6 +78,7 @@ impl Index {
         if evicted.prefixes > 0 {
             *applied.evictions.over_quota.entry(tenant.name.to_string()).or_default() += evicted.prefixes;
         }
+        tenant.evicted_entries.add(evicted.entries);
         removed += evicted.entries;
 
         let excess = self.entries_over_quota(&tenant, quota);

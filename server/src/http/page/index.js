@@ -42,6 +42,14 @@ const NODE_COLUMNS = [
   { name: "Memory", isNumber: true, cell: (node) => known(node.memory_bytes, bytes) },
 ];
 
+const QUOTA_COLUMNS = [
+  { name: "Tenant", cell: (row) => row.tenant },
+  { name: "State", cell: (row) => (row.is_quota_full ? { text: "full", state: "warning" } : { text: "has room", state: "ok" }) },
+  { name: "Prefixes", isNumber: true, cell: (row) => whole(row.prefixes) },
+  { name: "Quota", isNumber: true, cell: (row) => whole(row.quota) },
+  { name: "Evicted entries", isNumber: true, cell: (row) => whole(row.evicted_entries) },
+];
+
 /** The nodes move to the top of the page while something is wrong with them. */
 function showNodes({ nodes, verdict }) {
   fill($("nodes"), NODE_COLUMNS, nodes);
@@ -138,6 +146,8 @@ export function showIndex(overview) {
   showEntries(overview.index_summary);
   showRates(overview.index_summary.rates, overview.traffic);
   showNodes(overview);
+  $("quotas-card").hidden = !overview.quotas.length;
+  fill($("quotas"), QUOTA_COLUMNS, overview.quotas);
   $("lookups").hidden = !overview.has_lookups;
   showTokens(overview.traffic, overview.engines);
   showReasons(overview.traffic);

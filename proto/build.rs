@@ -9,6 +9,9 @@ use tonic_prost_build::Config;
 
 const FILES: &[&str] = &["prefixd/live/v1/live.proto", "prefixd/node/v2/node.proto", "prefixd/admin/v1/admin.proto"];
 
+/// Admin messages whose field names are also the JSON keys of `prefixd ctl`.
+const JSON_MESSAGES: &[&str] = &["StatusResponse", "MemberStatus", "PoolPolicy", "Template", "RestorePlan"];
+
 fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     let mut descriptors = codegen::parse(FILES, &["proto"])?;
@@ -33,6 +36,11 @@ fn main() -> Result<(), Box<dyn Error>> {
         imported.service.clear();
     }
     let mut prost = Config::new();
+    for name in JSON_MESSAGES {
+        prost.message_attribute(format!(".prefixd.admin.v1.{name}"), "#[derive(serde::Serialize)]");
+    }
+    prost.field_attribute(".prefixd.admin.v1.StatusResponse.engines", "#[serde(skip)]");
+    prost.field_attribute(".prefixd.admin.v1.StatusResponse.findings", "#[serde(skip)]");
     prost.bytes([".prefixd.node.v2"]);
     codegen::generate(descriptors, tonic.include_file("packages.rs"), prost, &out)
 }

@@ -109,65 +109,27 @@ fn write_members(out: &mut String, status: &StatusResponse, polled: &[MemberStat
 
 /// Formats the status of a node as JSON.
 pub(super) fn status_json(status: &StatusResponse, verdict: &StatusSummary) -> Value {
-    let policy = |pool: &PoolPolicy| json!({"pool": pool.pool, "policy": pool.policy, "is_compared": pool.is_compared});
-    let routing: Vec<Value> = policies(status).iter().map(policy).collect();
-    json!({
-        "verdict": verdict.to_string(),
-        "findings": verdict.findings(),
-        "routing": routing,
-        "node_name": status.node_name,
-        "node_id": id(status.node_id),
-        "incarnation": status.incarnation,
-        "start_id": id(status.start_id),
-        "release": status.release,
-        "cluster_id": hex(&status.cluster_id),
-        "feature_level": status.feature_level,
-        "role": status.role,
-        "term": status.term,
-        "leader": status.leader.map(id),
-        "ready": status.ready,
-        "unready_reason": status.unready_reason,
-        "stale_ms": status.stale_ms,
-        "last_log_index": status.last_log_index,
-        "committed_index": status.committed_index,
-        "applied_index": status.applied_index,
-        "snapshot_index": status.snapshot_index,
-        "purged_index": status.purged_index,
-        "entries": status.entries,
-        "prefixes": status.prefixes,
-        "index_bytes": status.index_bytes,
-        "log_bytes": status.log_bytes,
-        "snapshot_bytes": status.snapshot_bytes,
-        "digest": hex(&status.digest),
-        "cluster_time_us": status.cluster_time_us,
-        "wall_us": status.wall_us,
-        "members": members_json(&status.members),
-    })
+    let mut json = json!(status);
+    json["verdict"] = json!(verdict.to_string());
+    json["findings"] = json!(verdict.findings());
+    json["routing"] = json!(policies(status));
+    json["node_id"] = json!(id(status.node_id));
+    json["start_id"] = json!(id(status.start_id));
+    json["leader"] = json!(status.leader.map(id));
+    json["cluster_id"] = json!(hex(&status.cluster_id));
+    json["digest"] = json!(hex(&status.digest));
+    json["members"] = json!(members_json(&status.members));
+    json
 }
 
 /// Formats members as JSON; unknown values are null.
 pub(super) fn members_json(members: &[MemberStatus]) -> Vec<Value> {
     let to_json = |member: &MemberStatus| {
-        let release = Some(&member.release).filter(|release| !release.is_empty());
-        json!({
-            "node_id": id(member.node_id),
-            "name": member.name,
-            "node_addr": member.node_addr,
-            "voter": member.voter,
-            "lag": member.lag,
-            "heard_ms": member.heard_ms,
-            "release": release,
-            "feature_max": member.feature_max,
-            "ready": member.ready,
-            "resident_bytes": member.resident_bytes,
-            "low_disk_space": member.low_disk_space,
-            "stale_ms": member.stale_ms,
-            "write_time_us": member.write_time_us,
-            "write_pending_us": member.write_pending_us,
-            "cannot_call": member.cannot_call,
-            "unreachable": member.unreachable,
-            "wrong_disk": Some(&member.wrong_disk).filter(|what| !what.is_empty()),
-        })
+        let mut json = json!(member);
+        json["node_id"] = json!(id(member.node_id));
+        json["release"] = json!(Some(&member.release).filter(|release| !release.is_empty()));
+        json["wrong_disk"] = json!(Some(&member.wrong_disk).filter(|what| !what.is_empty()));
+        json
     };
     members.iter().map(to_json).collect()
 }

@@ -135,14 +135,8 @@ fn to_text(plan: &RestorePlan, progress: &RestoreProgress) -> String {
 }
 
 fn to_json(plan: &RestorePlan, progress: &RestoreProgress) -> Value {
-    let describe = |counts: Option<Counts>| {
-        let Counts { entries, policies, quotas, templates } = counts.unwrap_or_default();
-        json!({"entries": entries, "policies": policies, "quotas": quotas, "templates": templates})
-    };
-    json!({
-        "backup": describe(plan.backup), "current": describe(plan.current),
-        "age_us": plan.age_us, "expired_entries": plan.expired_entries,
-        "keeps_policies": plan.keeps_policies,
-        "finished": progress.finished, "restored_entries": progress.restored_entries,
-    })
+    let mut json = json!(plan);
+    json["finished"] = json!(progress.finished);
+    json["restored_entries"] = json!(progress.restored_entries);
+    json
 }

@@ -8,7 +8,7 @@ use prefixd_index::limits::MAX_TEMPLATE_BYTES;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{ChangeTemplateRequest, ListTemplatesRequest, Template};
 use prefixd_tokenizer::check_prompt_template;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use tonic::transport::Channel;
@@ -54,7 +54,7 @@ pub(super) async fn run(args: &Args, command: &TemplateCommand, mut node: AdminC
             let request = ListTemplatesRequest { tenant: tenant.clone().unwrap_or_default() };
             let list = node.max_decoding_message_size(MAX_RESPONSE_BYTES).list_templates(request).await?;
             let templates = list.into_inner().templates;
-            args.print(&list_table(&templates), &list_json(&templates));
+            args.print(&list_table(&templates), &json!(templates));
             return Ok(ExitCode::SUCCESS);
         }
     };
@@ -89,14 +89,6 @@ fn list_table(templates: &[Template]) -> String {
         [tenant.clone(), name.clone(), revision.to_string(), text.len().to_string()]
     }));
     table::render(&rows).trim_end().to_owned()
-}
-
-fn list_json(templates: &[Template]) -> Value {
-    let templates = templates.iter().map(|template| {
-        let Template { tenant, name, text, revision } = template;
-        json!({"tenant": tenant, "name": name, "revision": revision, "text": text})
-    });
-    templates.collect()
 }
 
 #[cfg(test)]

@@ -1,20 +1,17 @@
 //! Formats the status of a node as text and as JSON. Ids are strings in JSON, because many programs read
 //! numbers as doubles, which have only 53 bits of precision.
 
-use crate::table::{escape, known};
+use crate::table::escape;
 use prefixd_proto::admin::{MemberStatus, PoolPolicy, StatusResponse};
 use prefixd_proto::finding::Finding;
 use prefixd_proto::json::hex;
 use prefixd_raft::UNKNOWN_STALE_MS;
 use prefixd_server::advice::summary::StatusSummary;
-use prefixd_server::http::overview::member_role;
 use serde_json::{Value, json};
 use std::fmt::Write;
 
 /// Formats the status of a node as text.
-///
-/// `polled` is the result of `ListMembers`, which asks every member. It marks the members that have a problem.
-pub(super) fn status(status: &StatusResponse, polled: &[MemberStatus], findings: &[Finding]) -> String {
+pub(super) fn status(status: &StatusResponse, findings: &[Finding]) -> String {
     let mut out = String::new();
     let mut line = |name: &str, text: String| {
         let _ = writeln!(out, "{name:<10}{}", escape(&text));
@@ -43,9 +40,6 @@ pub(super) fn status(status: &StatusResponse, polled: &[MemberStatus], findings:
     for finding in findings {
         line("finding", format!("{} ({}): {finding}", finding.code.name, finding.severity.as_str()));
     }
-    out.push_str("members\n");
-    write_members(&mut out, status, polled);
-    out.truncate(out.trim_end().len());
     out
 }
 
@@ -84,26 +78,6 @@ fn snapshot(status: &StatusResponse) -> String {
             bytes(status.snapshot_bytes),
             status.purged_index
         ),
-    }
-}
-
-fn write_members(out: &mut String, status: &StatusResponse, polled: &[MemberStatus]) {
-    let name_width = status.members.iter().map(|member| member.name.len()).max().unwrap_or(0).max("name".len());
-    let addr_width = status.members.iter().map(|member| member.node_addr.len()).max().unwrap_or(0).max("address".len());
-    let _ = writeln!(out, "  {:name_width$}  {:addr_width$}  {:>16}  {:8}  lag", "name", "address", "id", "role");
-    for member in &status.members {
-        let role = member_role(member, status.leader);
-        let lag = known(member.lag);
-        let name = &member.name;
-        let addr = &member.node_addr;
-        let id = id(member.node_id);
-        let mark = match polled.iter().find(|polled| polled.node_id == member.node_id) {
-            Some(polled) if !polled.wrong_disk.is_empty() => format!("  {}", polled.wrong_disk),
-            Some(polled) if polled.ready.is_none() => "  no response".into(),
-            Some(polled) if polled.low_disk_space => "  low on disk space".into(),
-            _ => String::new(),
-        };
-        let _ = writeln!(out, "  {name:name_width$}  {addr:addr_width$}  {id}  {role:8}  {lag}{mark}");
     }
 }
 
@@ -200,10 +174,8 @@ mod tests {
 
     #[test]
     fn text_shows_the_node_and_its_cluster() {
-        let silent = MemberStatus { node_id: sample().members[0].node_id, ..Default::default() };
         let finding = Finding::new(Severity::Degraded, INDEX_FULL, "the index is full", "enlarge it");
-        let text = status(&sample(), &[silent], &[finding]);
-        assert_eq!(text.matches("no response").count(), 1, "{text}");
+        let text = status(&sample(), &[finding]);
         for part in [
             "node      n0 (id 0000000000000007, started once",
             "leader    n0 (id 0000000000000007)",
@@ -216,10 +188,6 @@ mod tests {
         ] {
             assert!(text.contains(part), "{part} in\n{text}");
         }
-        let rows: Vec<&str> = text.lines().skip_while(|l| *l != "members").skip(2).collect();
-        assert_eq!(rows.len(), 3);
-        assert!(rows.iter().zip(["leader", "voter", "learner"]).all(|(row, role)| row.contains(role)), "{text}");
-        assert!(rows.last().is_some_and(|row| row.ends_with('-')));
     }
 
     #[test]

@@ -149,8 +149,7 @@ pub(super) fn list_text(list: &ListMembersResponse) -> String {
             list.seen_by
         ));
     }
-    text.truncate(text.trim_end().len());
-    text
+    text.trim_end().to_owned()
 }
 
 fn row(list: &ListMembersResponse, member: &MemberStatus) -> [String; 9] {
@@ -169,8 +168,11 @@ fn row(list: &ListMembersResponse, member: &MemberStatus) -> [String; 9] {
         known(member.lag),
         last_contact,
         match member.ready {
+            Some(true) if member.low_disk_space => "yes, low disk space".into(),
+            Some(false) if member.low_disk_space => "no, low disk space".into(),
             Some(true) => "yes".into(),
             Some(false) => "no".into(),
+            None if !member.wrong_disk.is_empty() => "wrong disk".into(),
             None => "no response".into(),
         },
         known(member.feature_max),

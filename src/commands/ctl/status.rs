@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 /// Flags of `prefixd ctl status`.
 #[derive(Debug, clap::Args)]
 pub(super) struct ShowStatus {
-    /// Show all nodes of the cluster in one table
+    /// Show only the summary and the table of all nodes
     #[arg(long)]
     cluster: bool,
 }
@@ -25,12 +25,12 @@ impl ShowStatus {
         let status = node.status(StatusRequest {}).await?.into_inner();
         let list = node.list_members(ListMembersRequest::default()).await?.into_inner();
         let summary = StatusSummary::of(&status, &list);
+        let table = member::list_text(&list);
         if self.cluster {
-            let table = member::list_text(&list);
             args.print(&format!("{summary}\n{table}"), &member::list_json(&list, Some(&summary)));
         } else {
-            let details = format::status(&status, &list.members, summary.findings());
-            args.print(&format!("{summary}\n{details}"), &format::status_json(&status, &summary));
+            let details = format::status(&status, summary.findings());
+            args.print(&format!("{summary}\n{details}\n{table}"), &format::status_json(&status, &summary));
         }
         if !args.json
             && let Some(tip) = router::ctl::tip(&mut node, &status).await

@@ -42,5 +42,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     prost.field_attribute(".prefixd.admin.v1.StatusResponse.engines", "#[serde(skip)]");
     prost.field_attribute(".prefixd.admin.v1.StatusResponse.findings", "#[serde(skip)]");
     prost.bytes([".prefixd.node.v2"]);
+    prost.message_attribute(
+        ".prefixd.admin.v1.Replica",
+        "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]",
+    );
     codegen::generate(descriptors, tonic.include_file("packages.rs"), prost, &out)
 }

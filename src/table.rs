@@ -1,9 +1,31 @@
 //! Formats tables as text.
 
 pub use prefixd_net::escape::one_line as escape;
+use std::io::{self, IsTerminal};
+
+/// Width of output that doesn't go to a terminal, in characters.
+const DEFAULT_WIDTH: usize = 80;
+/// Number of columns that a table keeps even if they don't fit.
+const MIN_COLUMNS: usize = 2;
+const SEPARATOR: &str = "  ";
+
+/// Returns the width of standard output in characters.
+pub fn output_width() -> usize {
+    if io::stdout().is_terminal()
+        && let Ok((width @ 1.., _)) = ratatui::crossterm::terminal::size()
+    {
+        return width.into();
+    }
+    DEFAULT_WIDTH
+}
 
 /// Formats rows, of which the first is the header. The first column is aligned left, the others right.
 pub fn render<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String {
+    render_within(rows, usize::MAX)
+}
+
+/// Like [`render`], but omits the last columns if a line would exceed `max_width` characters. Never shortens a cell.
+pub fn render_within<const COLUMNS: usize>(rows: &[[String; COLUMNS]], max_width: usize) -> String {
     let rows: Vec<[String; COLUMNS]> = rows.iter().map(|row| row.each_ref().map(|cell| escape(cell))).collect();
     let mut widths = [0; COLUMNS];
     for row in &rows {
@@ -11,15 +33,19 @@ pub fn render<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String {
             *width = (*width).max(cell.chars().count());
         }
     }
+    let mut shown = COLUMNS;
+    while shown > MIN_COLUMNS && widths[..shown].iter().sum::<usize>() + (shown - 1) * SEPARATOR.len() > max_width {
+        shown -= 1;
+    }
     let mut text = String::new();
     for row in &rows {
-        let cells: Vec<String> = row
+        let cells: Vec<String> = row[..shown]
             .iter()
             .zip(widths)
             .enumerate()
             .map(|(i, (cell, width))| if i == 0 { format!("{cell:<width$}") } else { format!("{cell:>width$}") })
             .collect();
-        text.push_str(cells.join("  ").trim_end());
+        text.push_str(cells.join(SEPARATOR).trim_end());
         text.push('\n');
     }
     text

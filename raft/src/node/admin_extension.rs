@@ -2,19 +2,16 @@
 //! responses on without parsing them.
 
 use futures::future::BoxFuture;
-use prefixd_proto::admin::{ListedReplica, ManageEnginesRequest, PoolPolicy};
+use prefixd_proto::admin::{EngineCounts, ManageEnginesRequest, Replica};
 use tonic::Status;
 
 /// Answers the admin calls that aren't about the index or the cluster.
 pub trait AdminExtension: Send + Sync + 'static {
-    /// Returns the replicas that operators see although they aren't in the index.
-    fn listed_replicas(&self) -> Vec<ListedReplica>;
+    /// Adds what the extension knows to the table of engines, including replicas that aren't in the index.
+    fn complete_replica_table(&self, rows: &mut Vec<Replica>);
 
-    /// Returns the policies by which requests are currently sent to the engines.
-    fn pool_policies(&self) -> Vec<PoolPolicy>;
-
-    /// Returns advice for a node that knows no engine, in lower case and without a full stop.
-    fn how_to_connect_engines(&self) -> &'static str;
+    /// Returns the status of the engines, without the counts that come from the index.
+    fn engine_counts(&self) -> EngineCounts;
 
     /// Answers ReadJournal with a JSON document: about the inference request `request_id`, or else a summary
     /// of the journal. Returns `None` if the journal doesn't contain that id. Blocks.

@@ -13,7 +13,7 @@ use prefixd_index::command::Command;
 use prefixd_index::limits::{MAX_TEMPLATES, RESERVED_TENANT, is_valid_name};
 use prefixd_index::policy::TenantChange;
 use prefixd_index::template::{Template, TemplateChange, TemplateId};
-use prefixd_index::{EntryFilter, ReplicaStatus, View};
+use prefixd_index::{EntryFilter, ReplicaStatus};
 use prefixd_net::audit::AuditLine;
 use prefixd_proto::admin as wire;
 use prefixd_proto::admin::admin_server::{Admin, AdminServer};
@@ -27,6 +27,8 @@ use tonic::{Request, Response, Status, Streaming};
 const MAX_SWEEPS: u64 = 100_000;
 /// Maximum length of a list of tenants and models in a response.
 const MAX_TENANT_MODELS: usize = 1_000;
+/// Maximum size of the replicas in a response.
+const MAX_REPLICA_BYTES: usize = 32 << 20;
 /// Maximum size of a request. A lookup may have many hashes.
 const MAX_REQUEST_BYTES: usize = 16 << 20;
 /// Maximum number of replicas in a [`Command::ClearReplicas`], which bounds the size of its log entry.
@@ -168,15 +170,21 @@ fn sorted_tenant_models(replicas: impl Iterator<Item = prefixd_index::engine::Re
     distinct.into_iter().take(MAX_TENANT_MODELS).map(|(tenant, model)| wire::TenantModel { tenant, model }).collect()
 }
 
-/// Lists the tenants and models in the index, followed by those that have only replicas `without_events`.
-fn all_tenant_models(view: &View, without_events: &[wire::ListedReplica]) -> Vec<wire::TenantModel> {
-    let mut pairs = sorted_tenant_models(view.replicas().into_iter().map(|replica| replica.id));
-    for pair in without_events.iter().filter_map(|replica| replica.of.as_ref()) {
-        if pairs.len() < MAX_TENANT_MODELS && !pairs.contains(pair) {
-            pairs.push(pair.clone());
-        }
+/// Answers ListReplicas. Blocks.
+fn list_replicas(node: &Node, request: &wire::ListReplicasRequest) -> wire::ListReplicasResponse {
+    let (replicas, total) = node.replica_table(request, MAX_REPLICA_BYTES);
+    let view = node.view();
+    let state = view.cache_state(&request.tenant, &request.model);
+    // A request without a tenant asks which tenants and models exist.
+    let reported = if request.tenant.is_empty() { view.replicas() } else { Vec::new() };
+    wire::ListReplicasResponse {
+        replicas,
+        total,
+        prefixes: state.total_prefixes,
+        registered: state.engines.into_iter().map(engines::registered_replica).collect(),
+        known: sorted_tenant_models(view.engines().into_iter().map(|entry| entry.engine.registration.id)),
+        reported: sorted_tenant_models(reported.into_iter().map(|replica| replica.id)),
     }
-    pairs
 }
 
 impl Admin for AdminService {
@@ -289,39 +297,13 @@ impl Admin for AdminService {
         line.finish_call(self.commit_template(change, deadline).await).map(Response::new)
     }
 
-    /// Lists the replicas of a tenant and model. Replicas that send no KV cache events aren't in the index, and are
-    /// listed separately. The response also names the tenants and models that have registered engines.
     async fn list_replicas(
         &self,
         request: Request<wire::ListReplicasRequest>,
     ) -> Result<Response<wire::ListReplicasResponse>, Status> {
-        let wire::ListReplicasRequest { tenant, model } = request.into_inner();
-        let view = self.node.view();
-        let state = view.cache_state(&tenant, &model);
-        let with_engines = sorted_tenant_models(view.engines().into_iter().map(|entry| entry.engine.registration.id));
-        let mut without_events = self.node.replicas_without_events();
-        // A request without a tenant asks which tenants and models exist.
-        let with_replicas = if tenant.is_empty() { all_tenant_models(&view, &without_events) } else { Vec::new() };
-        without_events.retain(|replica| replica.of.as_ref().is_some_and(|of| of.tenant == tenant && of.model == model));
-        let replicas = state.replicas.iter().map(|(name, stats)| wire::Replica {
-            name: name.to_string(),
-            cache_memory_bytes: stats.cache_memory_bytes,
-            hit_rate: stats.hit_rate,
-            pressure: stats.pressure,
-            running_requests: stats.load.running_requests,
-            waiting_requests: stats.load.waiting_requests,
-            kv_usage: stats.load.kv_usage,
-            kv_capacity_tokens: stats.load.kv_capacity_tokens,
-        });
-        Ok(Response::new(wire::ListReplicasResponse {
-            replicas: replicas.collect(),
-            prefixes: state.total_prefixes,
-            time_us: i64::try_from(self.node.now_us()).unwrap_or(i64::MAX),
-            registered: state.engines.into_iter().map(engines::registered_replica).collect(),
-            known: with_engines,
-            reported: with_replicas,
-            without_events,
-        }))
+        let node = self.node.clone();
+        let list = tokio::task::spawn_blocking(move || list_replicas(&node, request.get_ref())).await;
+        list.map(Response::new).map_err(|error| Status::internal(error.to_string()))
     }
 
     async fn list_entries(

@@ -90,21 +90,9 @@ impl Node {
         }
     }
 
-    /// The replicas that the extension knows, but that aren't in the index because they send no events.
-    pub(super) fn replicas_without_events(&self) -> Vec<wire::ListedReplica> {
-        // An error only means that no router is running, so there are no such replicas.
-        self.admin_extension().map(|extension| extension.listed_replicas()).unwrap_or_default()
-    }
-
     fn engine_counts(&self) -> wire::EngineCounts {
-        let replicas = self.replicas_without_events();
-        let without_events = replicas.len() as u64;
-        let events_off = replicas.iter().filter(|replica| replica.supports_events).count() as u64;
-        let mut counts = wire::EngineCounts { without_events, events_off, ..Default::default() };
-        if let Ok(extension) = self.admin_extension() {
-            counts.how_to_connect = extension.how_to_connect_engines().to_owned();
-            counts.policies = extension.pool_policies();
-        }
+        // An error only means that no router is running.
+        let mut counts = self.admin_extension().map(|extension| extension.engine_counts()).unwrap_or_default();
         let view = self.view();
         counts.total = view.replica_count();
         for entry in view.engines() {

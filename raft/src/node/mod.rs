@@ -19,6 +19,7 @@ pub(crate) mod live_channel;
 pub(crate) mod peer_server;
 pub(crate) mod recovery;
 mod rejoin;
+mod replica_table;
 mod report_warnings;
 pub(crate) mod silent_engines;
 pub(crate) mod start;

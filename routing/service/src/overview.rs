@@ -6,11 +6,11 @@ use prefixd_routing::Reason;
 use prefixd_routing::journal::comparison::Report;
 use prefixd_routing::journal::{RECENT, RequestRecord, Summary};
 use prefixd_routing::metrics::TokenKind;
-use prefixd_routing::router::{Router, UnregisteredReplica};
+use prefixd_routing::router::Router;
 use prefixd_server::advice::lookup::gate_label;
 use prefixd_server::metrics::traffic::{LastHour, TrafficHistory, TrafficTotals};
 use prefixd_server::overview::events::{EVENT_INTERVAL, Event, EventLog};
-use prefixd_server::overview::{EngineRow, MAX_ENGINES, Overview, Window};
+use prefixd_server::overview::{Overview, Window};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -60,13 +60,18 @@ impl From<Arc<RequestRecord>> for ExplainedRequest {
 impl RouterOverview {
     /// Adds what the router knows to the overview of the index service.
     pub(crate) fn new(mut index: Overview, router: &Router, history: &History, window: Window) -> Self {
-        add_engines(&mut index.engines, router);
         index.has_lookups |= router.has_gateways();
         history.events.lock().merge_into(&mut index.events);
         let mut requests = router.journal().summary(match window {
             Window::Recent => RECENT,
             Window::Hour => Duration::from_hours(1),
         });
+        let totals: BTreeMap<&str, _> = requests.engines.iter().map(|row| (&*row.name, row.totals)).collect();
+        for row in &mut index.engines {
+            let Some(totals) = row.engine.as_deref().and_then(|id| totals.get(id)) else { continue };
+            row.requests = Some(totals.requests);
+            row.errors = Some(totals.errors);
+        }
         Self {
             index,
             slowest: requests.slowest.drain(..).map(ExplainedRequest::from).collect(),
@@ -75,41 +80,6 @@ impl RouterOverview {
             comparison: router.comparison(),
             requests,
         }
-    }
-}
-
-/// Adds the engines that aren't in the index, and the role and health of each engine in a pool.
-fn add_engines(rows: &mut Vec<EngineRow>, router: &Router) {
-    rows.extend(router.unregistered_replicas().into_iter().map(unregistered_row));
-    rows.truncate(MAX_ENGINES);
-    let watched = router.engines_of_replicas();
-    let drained = router.drained_engines();
-    for row in rows {
-        let Some(replica) = watched.get(&(row.tenant.clone(), row.replica.clone())) else { continue };
-        let id = replica.engine.id.to_string();
-        row.engine = Some(id.clone());
-        row.role = Some(replica.role.as_str().to_owned());
-        // Unlike the reported rate, the node's own leaves transferred prompts out.
-        row.hit_rate = row.hit_rate.and(replica.scraped_load()).and_then(|load| load.hit_rate).or(row.hit_rate);
-        row.problem = replica.engine.condition().problem().map(str::to_owned);
-        if drained.contains(&(row.tenant.clone(), id)) {
-            row.state = "draining".to_owned();
-            row.problem = None;
-        }
-    }
-}
-
-fn unregistered_row(replica: UnregisteredReplica) -> EngineRow {
-    EngineRow {
-        tenant: replica.tenant.to_string(),
-        model: replica.model,
-        replica: replica.id.to_string(),
-        state: if replica.condition.problem().is_some() { "down" } else { "no events" }.to_owned(),
-        running: replica.load.running,
-        waiting: replica.load.waiting,
-        kv_usage: replica.load.kv_usage,
-        hit_rate: replica.load.hit_rate,
-        ..EngineRow::default()
     }
 }
 

@@ -9,14 +9,14 @@ use futures::future::BoxFuture;
 use prefixd_index::engine::ReplicaId;
 use prefixd_net::BoxError;
 use prefixd_net::links::{Frames, SharedState};
-use prefixd_proto::admin::{ListedReplica, ManageEnginesRequest, PoolPolicy, TenantModel};
+use prefixd_proto::admin::{EngineCounts, ManageEnginesRequest, Replica};
 use prefixd_proto::finding::Finding;
 use prefixd_proto::inferencecache::{LookupPdRouteRequest, LookupPdRouteResponse, LookupRouteRequest};
 use prefixd_raft::AdminExtension;
 use prefixd_routing::admin::EngineAdmin;
 use prefixd_routing::engines::config::DefinedPools;
 use prefixd_routing::journal::RECENT;
-use prefixd_routing::router::{Router, UnregisteredReplica};
+use prefixd_routing::router::Router;
 use prefixd_server::advice::traffic::unknown_tenant;
 use prefixd_server::config::Config;
 use prefixd_server::config::credentials::read_authorization;
@@ -179,16 +179,13 @@ impl Extension for RouterService {
 }
 
 impl AdminExtension for RouterService {
-    fn listed_replicas(&self) -> Vec<ListedReplica> {
-        self.router.unregistered_replicas().into_iter().map(listed_replica).collect()
+    fn complete_replica_table(&self, rows: &mut Vec<Replica>) {
+        self.router.complete_replica_table(rows);
     }
 
-    fn pool_policies(&self) -> Vec<PoolPolicy> {
-        self.router.pool_policies()
-    }
-
-    fn how_to_connect_engines(&self) -> &'static str {
-        "list an engine in --engines, or connect it with `prefixd sidecar`"
+    fn engine_counts(&self) -> EngineCounts {
+        let how_to_connect = "list an engine in --engines, or connect it with `prefixd sidecar`".to_owned();
+        EngineCounts { how_to_connect, ..self.router.engine_counts() }
     }
 
     fn read_journal(&self, request_id: Option<&str>) -> Option<String> {
@@ -221,19 +218,5 @@ impl RouterService {
             tokio::time::sleep(SWITCH_POLL_INTERVAL).await;
         }
         self.pod_watches.lock().await.retain(&[pools]).await;
-    }
-}
-
-fn listed_replica(replica: UnregisteredReplica) -> ListedReplica {
-    ListedReplica {
-        of: Some(TenantModel { tenant: replica.tenant.to_string(), model: replica.model }),
-        name: replica.id.to_string(),
-        condition: replica.condition.as_str().to_owned(),
-        hit_rate: replica.load.hit_rate,
-        supports_events: replica.kind.profile().events_flag.is_some(),
-        running_requests: replica.load.running,
-        waiting_requests: replica.load.waiting,
-        kv_usage: replica.load.kv_usage,
-        kv_capacity_tokens: replica.load.capacity_tokens,
     }
 }

@@ -36,7 +36,6 @@ pub(crate) mod waiting;
 
 pub use demand::PoolDemand;
 pub use policy::ComparisonCommand;
-pub use report::UnregisteredReplica;
 pub use request::PromptRequest;
 pub use waiting::AdmissionConfig;
 

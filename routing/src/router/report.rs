@@ -1,31 +1,13 @@
 //! The state of the engines, for the metrics and the overview.
 
 use crate::engines::health::Condition;
-use crate::engines::load::RankLoad;
 use crate::engines::pool::Replica;
 use crate::engines::service::Service;
 use crate::pick::Work;
 use crate::router::Router;
-use prefixd_kinds::Kind;
+use prefixd_proto::admin as wire;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-/// A replica in one of the operator's pools for which nobody reports events.
-#[derive(Clone, Debug)]
-pub struct UnregisteredReplica {
-    /// Tenant.
-    pub tenant: Arc<str>,
-    /// Base model; empty if it is unknown.
-    pub model: String,
-    /// Replica id.
-    pub id: Arc<str>,
-    /// Condition of its engine.
-    pub condition: Condition,
-    /// Kind of its engine.
-    pub kind: Kind,
-    /// Its load; unknown values are `None`.
-    pub load: RankLoad,
-}
 
 impl Router {
     /// True if an engine is served with a key that only this router still has.
@@ -93,7 +75,7 @@ impl Router {
     }
 
     /// The replicas in the pools, by tenant and replica id.
-    pub fn engines_of_replicas(&self) -> BTreeMap<(String, String), Arc<Replica>> {
+    fn pooled_replicas(&self) -> BTreeMap<(String, String), Arc<Replica>> {
         let mut all = BTreeMap::new();
         for tenant in self.pools.tenants() {
             for replica in tenant.pools().all() {
@@ -103,26 +85,37 @@ impl Router {
         all
     }
 
-    /// The replicas in the operator's pools that nobody has registered, by tenant and id.
-    pub fn unregistered_replicas(&self) -> Vec<UnregisteredReplica> {
-        let mut all = BTreeMap::new();
+    /// Counts the replicas in the pools that nobody has registered, and lists the routing policies.
+    pub fn engine_counts(&self) -> wire::EngineCounts {
+        let mut counts = wire::EngineCounts { policies: self.pool_policies(), ..Default::default() };
+        for replica in self.pooled_replicas().values().filter(|replica| replica.model.is_none()) {
+            counts.without_events += 1;
+            counts.events_off += u64::from(replica.engine.kind().profile().events_flag.is_some());
+        }
+        counts
+    }
+
+    /// Adds the replicas that nobody has registered to the table of engines, and the role and health of each engine in
+    /// a pool.
+    pub fn complete_replica_table(&self, rows: &mut Vec<wire::Replica>) {
+        let pooled = self.pooled_replicas();
         let now_us = self.index().now_us;
-        for tenant in self.pools.tenants() {
-            for replica in tenant.pools().all().filter(|replica| replica.model.is_none()) {
-                let is_current = replica.current_load(now_us).is_some();
-                let load = replica.scraped_load().filter(|_| is_current).unwrap_or_default();
-                let described = UnregisteredReplica {
-                    tenant: Arc::clone(&tenant.name),
-                    model: replica.base_model().unwrap_or_default(),
-                    id: Arc::clone(&replica.id),
-                    condition: replica.engine.condition(),
-                    kind: replica.engine.kind(),
-                    load: RankLoad { hit_rate: load.hit_rate.or(replica.engine.observed_hit_rate()), ..load },
-                };
-                all.insert((Arc::clone(&tenant.name), Arc::clone(&replica.id)), described);
+        for ((tenant, _), replica) in pooled.iter().filter(|(_, replica)| replica.model.is_none()) {
+            rows.push(row_without_events(tenant, replica, now_us));
+        }
+        for row in rows {
+            let Some(replica) = pooled.get(&(row.tenant.clone(), row.replica.clone())) else { continue };
+            row.engine = Some(replica.engine.id.to_string());
+            row.role = Some(replica.role.as_str().to_owned());
+            // Unlike the reported rate, the node's own leaves transferred prompts out.
+            row.hit_rate = row.hit_rate.and(replica.scraped_load()).and_then(|load| load.hit_rate).or(row.hit_rate);
+            if replica.engine.service() != Service::Active {
+                row.state = "draining".to_owned();
+            } else if let Some(problem) = replica.engine.condition().problem() {
+                row.state = "down".to_owned();
+                row.problem.get_or_insert_with(|| problem.to_owned());
             }
         }
-        all.into_values().collect()
     }
 
     /// Tenant, replica id and work of each replica in a pool, as this node's ledgers have it.
@@ -148,5 +141,22 @@ impl Router {
             }
         }
         all
+    }
+}
+
+fn row_without_events(tenant: &str, replica: &Replica, now_us: u64) -> wire::Replica {
+    let is_current = replica.current_load(now_us).is_some();
+    let load = replica.scraped_load().filter(|_| is_current).unwrap_or_default();
+    wire::Replica {
+        tenant: tenant.to_owned(),
+        model: replica.base_model().unwrap_or_default(),
+        replica: replica.id.to_string(),
+        state: "no events".to_owned(),
+        running: load.running,
+        waiting: load.waiting,
+        hit_rate: load.hit_rate.or(replica.engine.observed_hit_rate()),
+        kv_usage: load.kv_usage,
+        kv_capacity_tokens: load.capacity_tokens,
+        ..Default::default()
     }
 }

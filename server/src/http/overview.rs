@@ -6,11 +6,9 @@ use crate::http::loaded::LoadedNode;
 use crate::metrics::Metrics;
 use crate::overview::activity::{ClusterActivity, NodeActivity};
 use crate::overview::events::{EVENT_INTERVAL, EventRecorder, Observation};
-use crate::overview::{EngineRow, MAX_ENGINES, NodeRow, Overview, SummaryText, Window};
+use crate::overview::{MAX_ENGINES, NodeRow, Overview, SummaryText, Window};
 use bytes::Bytes;
-use prefixd_index::ReplicaStatus;
-use prefixd_index::engine::EngineStatus;
-use prefixd_proto::admin::{ListMembersResponse, MemberStatus};
+use prefixd_proto::admin::{ListMembersResponse, ListReplicasRequest, MemberStatus};
 use prefixd_raft::UNKNOWN_STALE_MS;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -19,8 +17,8 @@ use std::time::{Duration, Instant};
 const MAX_QUOTAS: usize = 20;
 /// Time for which an overview is cached, so that many callers cost no more than one.
 const MAX_AGE: Duration = Duration::from_secs(1);
-/// Maximum size of the names and addresses of the engines in bytes.
-const MAX_NAME_BYTES: usize = 4 << 20;
+/// Maximum size of the names and values of the engines in bytes.
+const MAX_ENGINE_BYTES: usize = 4 << 20;
 
 /// Status summary and encoded overview.
 #[derive(Clone, Debug)]
@@ -131,6 +129,8 @@ impl Overviews {
         let summary = StatusSummary::of(&status, members);
         let extension_traffic = loaded.extension.as_ref().map(|extension| extension.last_hour());
         activity.insert(status.node_id, NodeActivity::read(node, &self.metrics, extension_traffic));
+        let (mut engines, engine_count) = node.replica_table(&ListReplicasRequest::default(), MAX_ENGINE_BYTES);
+        engines.truncate(MAX_ENGINES);
         let overview = Overview {
             node: status.node_name,
             release: status.release,
@@ -142,8 +142,8 @@ impl Overviews {
             },
             findings: summary.findings().to_vec(),
             nodes: members.members.iter().map(|member| node_row(member, members.leader, &activity)).collect(),
-            engines: engine_rows(node.view().replicas(), node.now_us()),
-            engine_count: status.engines.as_ref().map_or(0, |counts| counts.total + counts.without_events),
+            engines,
+            engine_count,
             has_lookups: activity.has_lookups(),
             has_extension: loaded.extension.is_some(),
             events,
@@ -181,89 +181,5 @@ pub fn member_role(member: &MemberStatus, leader: Option<u64>) -> &'static str {
         "voter"
     } else {
         "learner"
-    }
-}
-
-/// Returns the rows of as many replicas as [`MAX_ENGINES`] and [`MAX_NAME_BYTES`] allow.
-fn engine_rows(replicas: Vec<ReplicaStatus>, now_us: u64) -> Vec<EngineRow> {
-    let mut rows = Vec::new();
-    let mut name_bytes = 0;
-    for replica in replicas.into_iter().take(MAX_ENGINES) {
-        let row = engine_row(replica, now_us);
-        name_bytes +=
-            row.tenant.len() + row.model.len() + row.replica.len() + row.address.len() + row.hash_scheme.len();
-        if name_bytes > MAX_NAME_BYTES {
-            break;
-        }
-        rows.push(row);
-    }
-    rows
-}
-
-fn engine_row(replica: ReplicaStatus, now_us: u64) -> EngineRow {
-    let ReplicaStatus { id, scheme, entries, stats, engine } = replica;
-    let status = engine.as_ref().map(|engine| engine.state.status);
-    let status_name = match status {
-        Some(EngineStatus::Active) => "active",
-        Some(EngineStatus::Silent) => "silent",
-        Some(EngineStatus::Leaving) => "leaving",
-        None => "unregistered",
-    };
-    let stats_at_us = stats.map(|timed| timed.at_us);
-    let last_report_us = engine.as_ref().map(|engine| engine.state.last_report_us).or(stats_at_us);
-    // The load of an engine that doesn't report any more is unknown.
-    let current_stats = match status {
-        Some(EngineStatus::Silent | EngineStatus::Leaving) => None,
-        Some(EngineStatus::Active) | None => stats.map(|timed| timed.stats),
-    };
-    let conflict = engine.as_ref().and_then(|summary| summary.conflict.clone());
-    let info = engine.map(|summary| summary.engine.registration.info);
-    let hash_scheme = match &info {
-        Some(info) if !info.scheme.is_empty() => info.scheme.clone(),
-        // Without a registered scheme, the row shows the scheme in the index.
-        _ => scheme.as_deref().unwrap_or_default().to_owned(),
-    };
-    EngineRow {
-        tenant: id.tenant,
-        model: id.model,
-        replica: id.replica,
-        state: status_name.to_owned(),
-        address: info.map(|info| info.address).unwrap_or_default(),
-        hash_scheme,
-        running: current_stats.and_then(|stats| stats.load.running_requests),
-        waiting: current_stats.and_then(|stats| stats.load.waiting_requests),
-        kv_usage: current_stats.and_then(|stats| stats.load.kv_usage),
-        hit_rate: current_stats.map(|stats| stats.hit_rate),
-        blocks: entries,
-        last_report_s: last_report_us.map(|at_us| now_us.saturating_sub(at_us) / 1_000_000),
-        conflict,
-        ..EngineRow::default()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use prefixd_index::engine::ReplicaId;
-
-    #[test]
-    fn limits_the_engines_and_their_names() {
-        let replica = |name: String| ReplicaStatus {
-            id: ReplicaId { tenant: "t".into(), model: "m".into(), replica: name },
-            scheme: Some("vllm".into()),
-            entries: 1,
-            stats: None,
-            engine: None,
-        };
-        let long_row_bytes = 2_048;
-        // The tenant, the model and the hash scheme count towards the limit too.
-        let long_name_bytes = long_row_bytes - ["t", "m", "vllm"].concat().len();
-        for (name_bytes, expected_rows) in [(8, MAX_ENGINES), (long_name_bytes, MAX_NAME_BYTES / long_row_bytes)] {
-            let replicas = (0..5_000).map(|n| replica(format!("{n:0name_bytes$}"))).collect();
-            let rows = engine_rows(replicas, 0);
-            assert_eq!(rows.len(), expected_rows);
-            let json_bytes = serde_json::to_vec(&rows).unwrap().len();
-            assert!(json_bytes < 8 << 20, "the rows take {json_bytes} bytes, and must stay below 8 MiB");
-        }
     }
 }

@@ -10,10 +10,11 @@ pub mod events;
 use crate::metrics::traffic::LastHour;
 use events::Event;
 use prefixd_index::TenantStatus;
+use prefixd_proto::admin::Replica;
 use prefixd_proto::finding::Finding;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of [`EngineRow`]s in an overview.
+/// Maximum number of replicas in an overview.
 pub const MAX_ENGINES: usize = 4_096;
 
 /// The period that an extension summarizes in an overview.
@@ -39,8 +40,8 @@ pub struct Overview {
     pub findings: Vec<Finding>,
     /// The members, sorted by name.
     pub nodes: Vec<NodeRow>,
-    /// At most [`MAX_ENGINES`] replicas, sorted by tenant, model and id.
-    pub engines: Vec<EngineRow>,
+    /// At most [`MAX_ENGINES`] replicas, the largest first.
+    pub engines: Vec<Replica>,
     /// Number of replicas, including those that `engines` omits.
     pub engine_count: u64,
     /// Size and current traffic of the index.
@@ -126,42 +127,4 @@ pub struct NodeRow {
     pub memory_bytes: Option<u64>,
     /// Traffic and storage; unknown if the node doesn't answer.
     pub usage: Option<NodeUsage>,
-}
-
-/// A replica of an engine, with its latest report.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct EngineRow {
-    /// Tenant for which the replica reports.
-    pub tenant: String,
-    /// Model that the engine serves.
-    pub model: String,
-    /// Replica id, as lookups return it.
-    pub replica: String,
-    /// active, silent or leaving; unregistered if a producer reports for it without a registration. An extension
-    /// may add engines with other states.
-    pub state: String,
-    /// URL for gateways; empty if it isn't registered.
-    pub address: String,
-    /// Hash scheme of the reports; empty if it is unknown.
-    pub hash_scheme: String,
-    /// Number of running requests.
-    pub running: Option<u32>,
-    /// Number of queued requests.
-    pub waiting: Option<u32>,
-    /// Used part of the KV cache, from 0 to 1.
-    pub kv_usage: Option<f32>,
-    /// Hit rate of its prefix cache, from 0 to 1.
-    pub hit_rate: Option<f32>,
-    /// Number of the replica's blocks in the index, each of which is one entry.
-    pub blocks: u64,
-    /// Seconds since its last report.
-    pub last_report_s: Option<u64>,
-    /// Describes how the registration contradicts those of other engines.
-    pub conflict: Option<String>,
-    /// The engine's id, which its data-parallel ranks share; only an extension sets it.
-    pub engine: Option<String>,
-    /// prefill, decode or both; only an extension sets it.
-    pub role: Option<String>,
-    /// Why it fails its health checks, as the end of a sentence; only an extension sets it.
-    pub problem: Option<String>,
 }

@@ -10,7 +10,7 @@ mod member;
 pub(crate) mod node_port;
 mod policy;
 mod recover;
-mod replicas;
+pub(crate) mod replicas;
 mod restore;
 mod status;
 mod template;
@@ -89,7 +89,9 @@ enum Command {
     /// harmed, even if this command is killed. The exit code is 1 after such harm. Without flags, the command shows the
     /// latest report.
     Compare(compare::Compare),
-    /// List the engines (replicas) with their state and load
+    /// List the engines (replicas) with their state, blocks and load, the largest first
+    ///
+    /// The table omits the columns that don't fit into the terminal. --json prints all values.
     Replicas {
         /// List only the replicas of this tenant
         #[arg(long, value_name = "NAME")]
@@ -201,11 +203,7 @@ async fn send(args: &Args, mut node: AdminClient<Channel>) -> Result<ExitCode> {
             args.print(&format!("{hash} at index {}", digest.index), &json!({"index": digest.index, "digest": hash}));
             Ok(ExitCode::SUCCESS)
         }
-        Command::Replicas { tenant, model } => {
-            let lists = replicas::read(node, tenant.as_deref(), model.as_deref()).await?;
-            args.print(&replicas::text(&lists), &replicas::json(&lists));
-            Ok(ExitCode::SUCCESS)
-        }
+        Command::Replicas { tenant, model } => replicas::run(args, node, tenant.as_deref(), model.as_deref()).await,
         Command::Entries(command) => command.run(args, node).await,
         Command::Compare(command) => command.run(node, args.timeout(), args.json).await,
         Command::Engine(command) => command.run(node, args.timeout(), args.json).await,

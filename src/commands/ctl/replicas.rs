@@ -1,217 +1,82 @@
-//! `prefixd ctl replicas`: lists the engines by tenant and model.
+//! `prefixd ctl replicas`, and the text of the table of engines, which `prefixd top` also displays.
 
-use crate::table::{escape, known};
+use crate::commands::ctl::Args;
+use crate::table::{self, known, percent};
+use anyhow::{Result, bail};
 use prefixd_proto::admin::admin_client::AdminClient;
-use prefixd_proto::admin::{ListReplicasRequest, ListReplicasResponse, Replica, TenantModel};
-use prefixd_proto::inferencecache::RegisteredReplica;
-use prefixd_proto::inferencecache::registered_replica::{Role, State};
-use serde_json::{Value, json};
-use std::collections::BTreeMap;
-use std::fmt::Write;
-use tonic::Status;
+use prefixd_proto::admin::{ListReplicasRequest, Replica};
+use prefixd_server::time_format::duration;
+use serde_json::json;
+use std::collections::HashMap;
+use std::process::ExitCode;
 use tonic::transport::Channel;
 
-/// Time for which an engine that has left is in the table, in microseconds.
-const LEAVING_SHOWN_US: i64 = 60_000_000;
-
-const HEADER: [&str; 11] = [
-    "replica",
-    "state",
-    "engine",
-    "block",
-    "report",
-    "hit rate",
-    "pressure",
-    "running",
-    "waiting",
-    "kv usage",
-    "kv capacity",
-];
-
-/// The replicas of each tenant and model.
-type Lists = Vec<(TenantModel, ListReplicasResponse)>;
-
-/// Reads the replicas of a tenant and a model. `None` stands for all.
-pub(super) async fn read(
+/// Prints the replicas of a tenant and a model. `None` stands for all.
+pub(super) async fn run(
+    args: &Args,
     mut node: AdminClient<Channel>,
     tenant: Option<&str>,
     model: Option<&str>,
-) -> Result<Lists, Status> {
-    let mut names = match (tenant, model) {
-        (Some(tenant), Some(model)) => vec![TenantModel { tenant: tenant.into(), model: model.into() }],
-        _ => node.list_replicas(ListReplicasRequest::default()).await?.into_inner().reported,
-    };
-    names.retain(|name| {
-        tenant.is_none_or(|tenant| name.tenant == tenant) && model.is_none_or(|model| name.model == model)
-    });
-    let mut lists = Lists::new();
-    for name in names {
-        let request = ListReplicasRequest { tenant: name.tenant.clone(), model: name.model.clone() };
-        lists.push((name, node.list_replicas(request).await?.into_inner()));
+) -> Result<ExitCode> {
+    let request =
+        ListReplicasRequest { tenant: tenant.unwrap_or_default().into(), model: model.unwrap_or_default().into() };
+    let list = node.list_replicas(request).await?.into_inner();
+    if list.total == 0 && (tenant.is_some() || model.is_some()) {
+        bail!("no engine matches the filter; `prefixd ctl replicas` without --tenant and --model lists all engines");
     }
-    Ok(lists)
+    let table = text(&list.replicas, list.total, table::output_width());
+    args.print(table.trim_end(), &json!({"replicas": list.replicas, "total": list.total}));
+    Ok(ExitCode::SUCCESS)
 }
 
-/// A replica with what is known of it: its registration, its stats, or both.
-#[derive(Default)]
-struct Row<'a> {
-    registered: Option<&'a RegisteredReplica>,
-    stats: Option<&'a Replica>,
-}
-
-impl Row<'_> {
-    /// Returns a cell for each column of [`HEADER`]. `now_us` is the cluster time.
-    fn cells(&self, name: &str, now_us: i64) -> [String; HEADER.len()] {
-        let Self { registered, stats } = *self;
-        let report_age_s = registered.map(|replica| (now_us - replica.last_report_us).max(0) / 1_000_000);
-        [
-            escape(name),
-            known(registered.map(state)),
-            known(registered.map(|replica| escape(&format!("{} {}", replica.engine, replica.engine_version)))),
-            known(registered.map(|replica| replica.block_tokens)),
-            known(report_age_s.map(|seconds| format!("{seconds}s"))),
-            fraction(stats.map(|stats| stats.hit_rate)),
-            fraction(stats.map(|stats| stats.pressure)),
-            known(stats.and_then(|stats| stats.running_requests)),
-            known(stats.and_then(|stats| stats.waiting_requests)),
-            fraction(stats.and_then(|stats| stats.kv_usage)),
-            known(stats.and_then(|stats| stats.kv_capacity_tokens)),
-        ]
+/// Formats a table for each tenant and model, in the order of their first replicas, for lines of `width` characters.
+/// `total` includes the replicas that aren't listed.
+pub(crate) fn text(replicas: &[Replica], total: u64, width: usize) -> String {
+    if total == 0 {
+        return "no engine is known\n".to_owned();
     }
-}
-
-/// Joins the registrations and the stats by replica id.
-fn rows(list: &ListReplicasResponse) -> BTreeMap<&str, Row<'_>> {
-    let mut rows: BTreeMap<&str, Row<'_>> = BTreeMap::new();
-    for replica in &list.registered {
-        rows.entry(&replica.replica_id).or_default().registered = Some(replica);
+    let mut groups: HashMap<_, Vec<&Replica>> = HashMap::new();
+    for replica in replicas {
+        groups.entry((&replica.tenant, &replica.model)).or_default().push(replica);
     }
-    for replica in &list.replicas {
-        rows.entry(&replica.name).or_default().stats = Some(replica);
-    }
-    rows
-}
-
-/// Formats a table for each tenant and model.
-pub(super) fn text(lists: &Lists) -> String {
-    let tables = lists.iter().filter(|(_, list)| !rows(list).is_empty() || !list.without_events.is_empty());
-    let tables: Vec<_> = tables
-        .map(|(name, list)| format!("tenant {:?}, model {:?}\n{}", name.tenant, name.model, table(list)))
-        .collect();
-    if tables.is_empty() {
-        return "no such replica is registered or has reported stats. Run `prefixd ctl status` for advice".into();
-    }
-    tables.join("\n\n")
-}
-
-/// Formats a list as a table; unknown values are dashes.
-fn table(list: &ListReplicasResponse) -> String {
-    let mut rows = rows(list);
-    let has_left = |replica: &RegisteredReplica| {
-        replica.state() == State::Leaving && list.time_us - replica.last_report_us > LEAVING_SHOWN_US
-    };
-    let left = rows.extract_if(.., |_, row| row.registered.is_some_and(has_left)).count();
-    let names = rows.keys().copied().chain(list.without_events.iter().map(|replica| &*replica.name));
-    let width = names.map(str::len).max().unwrap_or(0).max("replica".len());
-    let mut out = format_row(&HEADER.map(str::to_owned), width);
-    for (name, row) in &rows {
-        out += &format_row(&row.cells(name, list.time_us), width);
-    }
-    for replica in &list.without_events {
-        let state = if matches!(&*replica.condition, "healthy" | "unknown") { "active" } else { "down" };
-        let cells = [
-            escape(&replica.name),
-            state.into(),
-            "no events".into(),
-            "-".into(),
-            "-".into(),
-            fraction(replica.hit_rate),
-            "-".into(),
-            known(replica.running_requests),
-            known(replica.waiting_requests),
-            fraction(replica.kv_usage),
-            known(replica.kv_capacity_tokens),
-        ];
-        out += &format_row(&cells, width);
-    }
-    out.truncate(out.trim_end().len());
-    if left > 0 {
-        let _ = write!(out, "\nand {left} that left more than a minute ago");
-    }
-    for replica in list.registered.iter().filter(|replica| !replica.conflict.is_empty()) {
-        let _ = write!(out, "\nCONFLICT: {}: {}", escape(&replica.replica_id), escape(&replica.conflict));
-    }
-    out
-}
-
-fn format_row(cells: &[String; HEADER.len()], name_width: usize) -> String {
-    let [name, state, engine, numbers @ ..] = cells;
-    let [_, _, _, titles @ ..] = HEADER;
-    let mut line = format!("{name:name_width$}  {state:7}  {engine:16}");
-    for (number, title) in numbers.iter().zip(titles) {
-        line += &format!("  {number:>width$}", width = title.len());
-    }
-    line + "\n"
-}
-
-fn fraction(value: Option<f32>) -> String {
-    known(value.map(|value| format!("{value:.2}")))
-}
-
-fn state(replica: &RegisteredReplica) -> &'static str {
-    match replica.state() {
-        State::Unspecified => "unknown",
-        State::Active => "active",
-        State::Silent => "silent",
-        State::Leaving => "leaving",
-    }
-}
-
-/// Formats the lists as JSON; unknown values are null.
-pub(super) fn json(lists: &Lists) -> Value {
-    let mut replicas = Vec::new();
-    for (names, list) in lists {
-        for (name, Row { registered, stats }) in rows(list) {
-            replicas.push(json!({
-                "tenant": names.tenant, "model": names.model,
-                "name": name, "registration": registered.map(registration),
-                "cache_memory_bytes": stats.map(|stats| stats.cache_memory_bytes),
-                "hit_rate": stats.map(|stats| stats.hit_rate), "pressure": stats.map(|stats| stats.pressure),
-                "running_requests": stats.and_then(|stats| stats.running_requests),
-                "waiting_requests": stats.and_then(|stats| stats.waiting_requests),
-                "kv_usage": stats.and_then(|stats| stats.kv_usage),
-                "kv_capacity_tokens": stats.and_then(|stats| stats.kv_capacity_tokens),
-            }));
+    let mut sections = Vec::new();
+    for Replica { tenant, model, .. } in replicas {
+        if let Some(group) = groups.remove(&(tenant, model)) {
+            sections.push(format!("tenant {tenant:?}, model {model:?}\n{}", group_table(&group, width)));
         }
     }
-    for (names, list) in lists {
-        for replica in &list.without_events {
-            replicas.push(json!({
-                "tenant": names.tenant, "model": names.model, "name": replica.name, "registration": null,
-                "condition": replica.condition, "cache_memory_bytes": null, "hit_rate": replica.hit_rate, "pressure": null,
-                "running_requests": replica.running_requests, "waiting_requests": replica.waiting_requests,
-                "kv_usage": replica.kv_usage, "kv_capacity_tokens": replica.kv_capacity_tokens,
-            }));
-        }
+    let unlisted = total.saturating_sub(replicas.len() as u64);
+    if unlisted > 0 {
+        sections.push(format!("and {unlisted} more\n"));
     }
-    let prefixes: u64 = lists.iter().map(|(_, list)| list.prefixes).sum();
-    json!({"replicas": replicas, "prefixes": prefixes})
+    sections.join("\n")
 }
 
-fn registration(replica: &RegisteredReplica) -> Value {
-    let role = match replica.role() {
-        Role::Both => "both",
-        Role::Prefill => "prefill",
-        Role::Decode => "decode",
-    };
-    json!({
-        "state": state(replica), "address": replica.address, "engine": replica.engine,
-        "engine_version": replica.engine_version, "role": role, "data_parallel_rank": replica.data_parallel_rank,
-        "bootstrap_port": replica.bootstrap_port, "block_tokens": replica.block_tokens,
-        "hash_scheme": replica.hash_scheme, "adapters": replica.adapters,
-        "registered_us": replica.registered_us, "last_report_us": replica.last_report_us,
-        "conflict": Some(&replica.conflict).filter(|conflict| !conflict.is_empty()),
-    })
+/// Formats a row for each replica, and below them their problems. The least important columns are last.
+fn group_table(replicas: &[&Replica], width: usize) -> String {
+    let is_proxied = replicas.iter().any(|replica| replica.requests.is_some());
+    let last_title = if is_proxied { "failed" } else { "" };
+    let header = ["replica", "state", "blocks", "hits", "run", "wait", "kv", "report", last_title];
+    let mut rows = vec![header.map(str::to_owned)];
+    let mut problems = String::new();
+    for replica in replicas {
+        let proxied = replica.errors.zip(replica.requests);
+        rows.push([
+            replica.replica.clone(),
+            replica.state.clone(),
+            replica.blocks.to_string(),
+            known(replica.hit_rate.map(percent)),
+            known(replica.running),
+            known(replica.waiting),
+            known(replica.kv_usage.map(percent)),
+            known(replica.last_report_s.map(|seconds| duration(seconds.max(1).saturating_mul(1_000_000)))),
+            proxied.map(|(errors, requests)| format!("{errors}/{requests}")).unwrap_or_default(),
+        ]);
+        if let Some(problem) = &replica.problem {
+            problems += &format!("! {}: {}\n", table::escape(&replica.replica), table::escape(problem));
+        }
+    }
+    table::render_within(&rows, width) + &problems
 }
 
 #[cfg(test)]
@@ -219,34 +84,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shows_registrations_and_stats_and_unknown_values_as_such() {
-        let engine =
-            Replica { name: "engine-1".into(), hit_rate: 0.5, running_requests: Some(7), ..Default::default() };
-        let registered = RegisteredReplica {
-            replica_id: "engine-2".into(),
-            engine: "vllm".into(),
-            engine_version: "0.32.0".into(),
-            block_tokens: 16,
-            last_report_us: 3_000_000,
-            state: State::Silent as i32,
-            conflict: "wrong block size".into(),
-            ..Default::default()
+    fn the_names_of_pods_fit_into_80_columns() {
+        let pod = |model: &str, suffix: &str, blocks| Replica {
+            tenant: "default".into(),
+            model: model.into(),
+            replica: format!("vllm-llama-3-70b-7d9c5b6f4-{suffix}:8000"),
+            state: "active".into(),
+            blocks,
+            hit_rate: Some(0.5),
+            running: Some(128),
+            kv_usage: Some(1.0),
+            ..Replica::default()
         };
-        let list = ListReplicasResponse {
-            replicas: vec![engine],
-            prefixes: 3,
-            registered: vec![registered],
-            time_us: 45_900_000,
-            ..Default::default()
-        };
-        let shown = table(&list);
-        let words = |line: usize| shown.lines().nth(line).unwrap().split_whitespace().collect::<Vec<_>>();
-        assert_eq!(words(1), ["engine-1", "-", "-", "-", "-", "0.50", "0.00", "7", "-", "-", "-"]);
-        assert_eq!(words(2), ["engine-2", "silent", "vllm", "0.32.0", "16", "42s", "-", "-", "-", "-", "-", "-"]);
-        assert_eq!(shown.lines().nth(3), Some("CONFLICT: engine-2: wrong block size"));
-        let shown = json(&vec![(TenantModel::default(), list)]);
-        assert_eq!(shown["replicas"][0]["running_requests"], 7);
-        assert!(shown["replicas"][0]["kv_usage"].is_null() && shown["prefixes"] == 3);
-        assert_eq!(shown["replicas"][1]["registration"]["state"], "silent");
+        let conflicting = Replica { problem: Some("wrong\nblock size".into()), ..pod("a", "b7m2z", 20) };
+        let replicas = [pod("b", "x2k9q", 1_000_000), conflicting, pod("b", "x2k9r", 3)];
+        let expected = r#"tenant "default", model "b"
+replica                                 state   blocks  hits  run  wait    kv
+vllm-llama-3-70b-7d9c5b6f4-x2k9q:8000  active  1000000   50%  128     -  100%
+vllm-llama-3-70b-7d9c5b6f4-x2k9r:8000  active        3   50%  128     -  100%
+
+tenant "default", model "a"
+replica                                 state  blocks  hits  run  wait    kv
+vllm-llama-3-70b-7d9c5b6f4-b7m2z:8000  active      20   50%  128     -  100%
+! vllm-llama-3-70b-7d9c5b6f4-b7m2z:8000: wrong\nblock size
+
+and 2 more
+"#;
+        assert_eq!(text(&replicas, 5, 80), expected);
+        assert!(text(&replicas, 3, 100).contains("kv  report\n"));
+        assert!(text(&replicas, 3, 1).contains("vllm-llama-3-70b-7d9c5b6f4-x2k9q:8000  active\n"));
     }
 }

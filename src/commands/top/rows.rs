@@ -1,13 +1,12 @@
 //! Texts of the overview: rows of the tables, and the output without a terminal.
 
-use crate::commands::ctl::format;
+use crate::commands::ctl::{format, replicas};
 use crate::commands::router;
 use crate::table::{self, known, line, percent, share};
 use prefixd_routing_service::overview::RouterOverview;
 use prefixd_server::metrics::traffic::LastHour;
-use prefixd_server::overview::{EngineRow, NodeUsage};
+use prefixd_server::overview::NodeUsage;
 use prefixd_server::time_format::duration;
-use std::collections::HashMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Maximum number of events that are shown.
@@ -44,56 +43,6 @@ fn snapshot_age(usage: &NodeUsage) -> String {
         Some(seconds) => format!("{} ago", duration(seconds.max(1).saturating_mul(1_000_000))),
         None => "none yet".to_owned(),
     }
-}
-
-/// Rows of the engines, with a header. Those with a problem come first.
-pub(super) fn engines(overview: &RouterOverview) -> Vec<[String; 11]> {
-    let header = [
-        "engine",
-        "tenant/model",
-        "state",
-        "requests",
-        "errors",
-        "running",
-        "waiting",
-        "kv cache",
-        "hit rate",
-        "blocks",
-        "report",
-    ];
-    let sums: HashMap<&str, _> = overview.requests.engines.iter().map(|row| (&*row.name, row.totals)).collect();
-    let mut engines: Vec<&EngineRow> = overview.index.engines.iter().collect();
-    engines.sort_by_key(|engine| !has_problem(engine));
-    let mut rows = vec![header.map(str::to_owned)];
-    rows.extend(engines.into_iter().map(|engine| {
-        let state = match (&engine.problem, &engine.conflict) {
-            (Some(_), _) => "down",
-            (None, Some(_)) => "conflict",
-            (None, None) => engine.state.as_str(),
-        };
-        let totals = engine.engine.as_deref().and_then(|id| sums.get(id));
-        [
-            engine.replica.clone(),
-            format!("{}/{}", engine.tenant, engine.model),
-            state.to_owned(),
-            known(totals.map(|totals| totals.requests)),
-            known(totals.map(|totals| totals.errors)),
-            known(engine.running),
-            known(engine.waiting),
-            known(engine.kv_usage.map(percent)),
-            known(engine.hit_rate.map(percent)),
-            engine.blocks.to_string(),
-            known(engine.last_report_s.map(|seconds| duration(seconds.max(1).saturating_mul(1_000_000)))),
-        ]
-    }));
-    rows
-}
-
-/// True if the engine fails, or if lookups don't return it or can't match it.
-pub(super) fn has_problem(engine: &EngineRow) -> bool {
-    ["silent", "down", "leaving"].contains(&engine.state.as_str())
-        || engine.conflict.is_some()
-        || engine.problem.is_some()
 }
 
 /// Lines on the index and its lookups. If the proxies have served requests, the lines describe these instead.
@@ -175,13 +124,7 @@ pub(super) fn text(overview: &RouterOverview) -> String {
         text += &format!("{line}\n");
     }
     text += &format!("\n{}{}", traffic(overview), details(overview));
-    if !overview.index.engines.is_empty() {
-        text += &format!("\n{}", table::render(&engines(overview)));
-    }
-    for engine in &overview.index.engines {
-        if let Some(conflict) = &engine.conflict {
-            text += &format!("CONFLICT: {}: {}\n", table::escape(&engine.replica), table::escape(conflict));
-        }
-    }
-    text + "\n" + &table::render(&nodes(overview))
+    let width = table::output_width();
+    let engines = replicas::text(&overview.index.engines, overview.index.engine_count, width);
+    format!("{text}\n{engines}\n{}", table::render_within(&nodes(overview), width))
 }

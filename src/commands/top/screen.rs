@@ -1,15 +1,17 @@
 //! Full-screen view of the overview.
 
+use crate::commands::ctl::replicas;
 use crate::commands::top::{Source, rows};
+use crate::table;
 use prefixd_net::error_chain;
 use prefixd_proto::finding::Severity;
 use prefixd_routing_service::overview::RouterOverview;
 use ratatui::Frame;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers};
 use ratatui::layout::{Constraint, Layout, Rect};
-use ratatui::style::{Color, Style, Stylize};
+use ratatui::style::Stylize;
 use ratatui::text::{Line, Text};
-use ratatui::widgets::{Cell, Paragraph, Row, Sparkline, Table, Wrap};
+use ratatui::widgets::{Paragraph, Sparkline, Wrap};
 use std::io;
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -18,11 +20,10 @@ use tokio::sync::mpsc;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Lines by which page up and page down scroll.
 const PAGE: usize = 20;
-const COLUMN_SPACING: u16 = 2;
-/// Longer names are cut, to leave space for the other columns.
-const MAX_COLUMN_WIDTH: u16 = 40;
 /// Maximum number of findings below the status summary, so that the engines stay visible.
 const MAX_FURTHER_FINDINGS: usize = 3;
+/// The chart gives way to the tables if fewer lines remain below the findings.
+const MIN_LINES_WITH_CHART: u16 = 20;
 
 enum Update {
     Overview(anyhow::Result<Box<RouterOverview>>),
@@ -109,17 +110,23 @@ impl Screen {
         let width = frame.area().width.max(1);
         let traffic = Text::from(rows::traffic(overview));
         let nodes = rows::nodes(overview);
+        // The list may have become shorter since the user has scrolled.
+        let first = self.first.min(overview.index.engines.len().saturating_sub(1));
+        let remaining = overview.index.engine_count.saturating_sub(first as u64);
+        let engines = replicas::text(&overview.index.engines[first..], remaining, width.into());
+        let verdict_height = wrapped_height(&verdict, width).saturating_add(1);
+        let has_chart = frame.area().height.saturating_sub(verdict_height) >= MIN_LINES_WITH_CHART;
         let heights = [
-            Constraint::Length(wrapped_height(&verdict, width).saturating_add(1)),
+            Constraint::Length(verdict_height),
             Constraint::Length(wrapped_height(&traffic, width)),
-            Constraint::Length(3),
+            Constraint::Length(if has_chart { 3 } else { 0 }),
             Constraint::Fill(1),
             Constraint::Length(1),
         ];
         let [top, traffic_area, chart, rest, footer] = Layout::vertical(heights).areas(frame.area());
         let at_most = |lines: usize, most: u16| Constraint::Length(u16::try_from(lines).unwrap_or(u16::MAX).min(most));
         let heights = [
-            at_most(overview.index.engines.len() + 1, rest.height / 2),
+            at_most(engines.lines().count(), rest.height / 2),
             Constraint::Fill(1),
             at_most(nodes.len(), rest.height / 3),
         ];
@@ -128,8 +135,8 @@ impl Screen {
         frame.render_widget(Paragraph::new(traffic).wrap(Wrap { trim: false }), traffic_area);
         frame.render_widget(Paragraph::new(rows::details(overview)).wrap(Wrap { trim: false }), detail_area);
         self.draw_chart(frame, chart);
-        frame.render_widget(table(&nodes, 0, width), node_area);
-        frame.render_widget(table(&rows::engines(overview), self.first, width), engine_area);
+        frame.render_widget(Paragraph::new(table::render_within(&nodes, width.into())), node_area);
+        frame.render_widget(Paragraph::new(engines), engine_area);
         let keys = format!("{} engines   ↑ ↓ scroll   q end", overview.index.engine_count);
         frame.render_widget(Paragraph::new(keys).dark_gray(), footer);
     }
@@ -189,35 +196,6 @@ fn wrapped_height(text: &Text<'_>, width: u16) -> u16 {
     u16::try_from(lines).unwrap_or(u16::MAX)
 }
 
-/// Table with a header in the first row, from the row `first` on. Columns beyond the space are left out.
-fn table<const COLUMNS: usize>(rows: &[[String; COLUMNS]], first: usize, mut space: u16) -> Table<'static> {
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let mut widths = Vec::new();
-    for column in 0..COLUMNS {
-        let needed = u16::try_from(width(column)).unwrap_or(u16::MAX).min(MAX_COLUMN_WIDTH);
-        if needed > space && column > 0 {
-            break;
-        }
-        widths.push(Constraint::Length(needed));
-        space = space.saturating_sub(needed + COLUMN_SPACING);
-    }
-    let shown = widths.len();
-    let cells = |row: &[String; COLUMNS]| {
-        Row::new(row.iter().take(shown).map(|text| Cell::from(text.clone()).style(color(text))))
-    };
-    let (header, rows) = rows.split_first().map_or((Row::default(), &[][..]), |(header, rows)| (cells(header), rows));
-    Table::new(rows.iter().skip(first).map(cells), widths).header(header.dark_gray()).column_spacing(COLUMN_SPACING)
-}
-
-/// Color of a state.
-fn color(text: &str) -> Style {
-    match text {
-        "silent" | "down" | "no answer" => Color::Red.into(),
-        "conflict" | "leaving" | "no" => Color::Yellow.into(),
-        _ => Style::default(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -262,7 +240,7 @@ mod tests {
 
     #[test]
     fn fits_into_terminals_of_any_size() {
-        for (width, height) in [(110, 26), (40, 10), (1, 1)] {
+        for (width, height) in [(80, 26), (40, 10), (1, 1)] {
             let screen = Screen { overview: sample(), error: None, first: 0 };
             let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
             terminal.draw(|frame| screen.draw(frame)).unwrap();
@@ -279,7 +257,7 @@ mod tests {
                 "250 entries, 25% of the limit of 1000",
                 "12.0 lookups/s; unknown for 2 of 2 nodes",
             ];
-            assert!(width < 110 || parts.iter().all(|part| text.contains(part)), "{text}");
+            assert!(width < 80 || parts.iter().all(|part| text.contains(part)), "{text}");
         }
     }
 

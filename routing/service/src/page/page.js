@@ -13,7 +13,7 @@ for (const section of [...sections.content.children]) {
 const { errorCell, heldRequests, openRequest, showRequests } = await import("./requests.js");
 
 const REQUEST_COLUMNS = [
-  { name: "Requests", isNumber: true, key: (engine) => engine.requests, cell: (engine) => compact.format(engine.requests) },
+  { name: "Requests", isNumber: true, key: (engine) => engine.requests, cell: (engine) => compact.format(engine.requests ?? 0) },
   { name: "Errors", isNumber: true, key: (engine) => engine.errors, cell: errorCell },
 ];
 
@@ -34,12 +34,6 @@ export function engineColumns(overview, indexColumns) {
     columnLists.set(key, columns);
   }
   return columnLists.get(key);
-}
-
-/** The engines, each with its number of requests and errors. */
-export function engineRows(overview) {
-  const sums = new Map(overview.requests.engines.map(({ name, totals }) => [name, totals]));
-  return overview.engines.map((engine) => ({ requests: 0, errors: 0, ...sums.get(engine.engine), ...engine }));
 }
 
 /** A sentence for the summary of the engines, whose queues lack the requests that the nodes hold. */

@@ -5,8 +5,6 @@ import { $, bar, bytes, compact, duration, element, fill, known, latency, percen
 
 /** Height of the charts of the rates in pixels. */
 const RATE_CHART_HEIGHT = 120;
-/** Staleness from which a node is marked as behind. */
-const BEHIND_MS = 5000;
 
 const total = (values) => values.reduce((sum, value) => sum + value, 0);
 const figure = (text) => element("p", { className: "figure" }, text);
@@ -22,8 +20,7 @@ function readyCell({ ready }) {
 
 function stalenessCell({ stale_ms }) {
   if (stale_ms === null) return "–";
-  const text = stale_ms < 1000 ? `${stale_ms} ms` : duration(stale_ms / 1000);
-  return stale_ms < BEHIND_MS ? text : { text, state: "warning" };
+  return stale_ms < 1000 ? `${stale_ms} ms` : duration(stale_ms / 1000);
 }
 
 const logEntries = (count) => `${whole(count)} log ${count === 1 ? "entry" : "entries"}`;
@@ -50,11 +47,13 @@ const QUOTA_COLUMNS = [
   { name: "Evicted entries", isNumber: true, cell: (row) => whole(row.evicted_entries) },
 ];
 
-/** The nodes move to the top of the page while something is wrong with them. */
-function showNodes({ nodes, verdict }) {
+const NODE_FINDINGS = ["voter_missing", "node_not_ready", "node_behind"];
+const isAboutNodes = ({ severity, code }) => ["writes_down", "not_ready"].includes(severity) || NODE_FINDINGS.includes(code);
+
+/** The nodes move to the top of the page while a finding is about them. */
+function showNodes({ nodes, findings }) {
   fill($("nodes"), NODE_COLUMNS, nodes);
-  const hasProblem = (node) => !node.ready || node.stale_ms >= BEHIND_MS;
-  const isWrong = nodes.some(hasProblem) || ["writes_down", "not_ready"].includes(verdict.level);
+  const isWrong = findings.some(isAboutNodes);
   const card = $("nodes-card");
   if (isWrong && card.parentElement !== $("overview")) $("overview").prepend(card);
   if (!isWrong && card.parentElement !== $("index")) $("index-card").after(card);

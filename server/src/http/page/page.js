@@ -27,21 +27,15 @@ let extension;
 let showsAll = false;
 let sorting = { column: null, direction: 1 };
 
-const STATES = { active: "ok", silent: "bad", down: "bad", leaving: "warning" };
-
-function stateCell({ state, problem, conflict }) {
-  if (problem) return { text: "down", state: "bad", note: problem };
-  if (state === "no events") return { text: "active", state: "ok", note: "no KV events" };
-  return { text: state, state: conflict ? "warning" : STATES[state], note: conflict };
-}
+const STATE_SIGNS = { active: "ok", silent: "bad" };
 
 const ENGINE_COLUMNS = [
   { name: "Engine", key: (engine) => engine.replica, cell: (engine) => ({ text: engine.replica, note: engine.address.endsWith(engine.replica) ? "" : engine.address }) },
   { name: "Model", key: (engine) => engine.model, cell: (engine) => ({ text: engine.model, note: engine.tenant }) },
   {
     name: "State",
-    key: (engine) => stateCell(engine).text,
-    cell: stateCell,
+    key: (engine) => engine.state,
+    cell: ({ state, problem }) => ({ text: state, state: problem ? "bad" : STATE_SIGNS[state], note: problem }),
   },
   { name: "Running", isNumber: true, key: (engine) => engine.running, cell: (engine) => known(engine.running, compact.format) },
   { name: "Waiting", isNumber: true, key: (engine) => engine.waiting, cell: (engine) => known(engine.waiting, compact.format) },
@@ -56,31 +50,34 @@ const ENGINE_COLUMNS = [
   { name: "Report", isNumber: true, key: (engine) => engine.last_report_s, cell: (engine) => known(engine.last_report_s, (s) => `${duration(s)} ago`) },
 ];
 
-const isAway = (engine) => ["silent", "down", "leaving"].includes(stateCell(engine).text);
-const needsAttention = (engine) => isAway(engine) || Boolean(engine.conflict) || engine.errors > 0;
+/** Counts the engines by state, as in "3 active, 1 silent". */
+function stateCounts(engines) {
+  const states = [...new Set(engines.map((engine) => engine.state))].sort();
+  return states.map((state) => `${engines.filter((engine) => engine.state === state).length} ${state}`).join(", ");
+}
 
-/** Engines in the order of the chosen column; without one, those with a problem first. */
+/** Engines in the order of the chosen column; without one, in the node's order, which has the largest first. */
 function sorted(engines) {
   const { column, direction } = sorting;
-  const key = column?.key ?? ((engine) => (needsAttention(engine) ? 0 : 1));
+  if (!column) return engines;
+  const { key } = column;
   const compare = (a, b) => (typeof a === "string" ? byName.compare(a, b) : (a ?? -1) - (b ?? -1));
   return engines.toSorted((a, b) => direction * compare(key(a), key(b)) || byName.compare(a.replica, b.replica));
 }
 
 function showEngines() {
   const count = overview.engine_count;
-  const engines = extension?.engineRows(overview) ?? overview.engines;
+  const engines = overview.engines;
   const columns = extension?.engineColumns(overview, ENGINE_COLUMNS) ?? ENGINE_COLUMNS;
-  const active = engines.filter((engine) => !isAway(engine)).length;
   const sum = (field) => compact.format(engines.reduce((total, engine) => total + (engine[field] ?? 0), 0));
-  const unlisted = count > engines.length ? `, of which ${engines.length} are listed` : "";
+  const unlisted = count > engines.length ? `, and ${count - engines.length} more that aren't listed` : "";
   const isLoadKnown = engines.some((engine) => engine.running !== null);
   const load = isLoadKnown ? ` Requests in the engines: ${sum("running")} running, ${sum("waiting")} waiting.` : "";
   const note = extension?.engineNote(overview) ?? "";
-  $("engines-summary").textContent = engines.length ? `${active} of ${count} active${unlisted}.${load}${note}` : "None yet";
+  $("engines-summary").textContent = engines.length ? `${stateCounts(engines)}${unlisted}.${load}${note}` : "None yet";
   $("explain").hidden = !engines.some((engine) => engine.hash_scheme) || Boolean(extension?.hasOnlyOwnTraffic(overview));
   const words = $("filter").value.toLowerCase().split(/\s+/);
-  const text = (engine) => [engine.replica, engine.model, engine.tenant, engine.address, engine.role, engine.state, stateCell(engine).text].join(" ").toLowerCase();
+  const text = (engine) => [engine.replica, engine.model, engine.tenant, engine.address, engine.role, engine.state, engine.problem].join(" ").toLowerCase();
   const found = sorted(engines.filter((engine) => words.every((word) => text(engine).includes(word))));
   const limit = showsAll ? MOST_ENGINES : FIRST_ENGINES;
   $("engines").hidden = !found.length;
@@ -206,7 +203,7 @@ async function refresh() {
   refresh.timer = setTimeout(refresh, REFRESH_MS);
 }
 
-const ENDS = { complete: "whole prompt", missing: "not reported", expired: "expired", stopped: "not counted" };
+const ENDS = { complete: "whole prompt", missing: "not reported", expired: "expired", no_resume_point: "no resume point", stopped: "not counted" };
 
 const MATCH_COLUMNS = [
   { name: "Engine", cell: (match) => match.replica_id },

@@ -1,6 +1,10 @@
-//! Input that several commands accept: token ids, JSON on standard input, and the API key of the engines.
+//! Input that several commands accept: token ids, texts, JSON on standard input, and the API key of the engines.
 
-use anyhow::{Context, Result, bail, ensure};
+use crate::error::usage;
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use prefixd_client::flags::{Target, with_next_step};
+use prefixd_client::{Client, ClientConfig, HashChain};
+use prefixd_proto::inferencecache::LookupRouteRequest;
 use std::io::{IsTerminal, Read};
 use std::num::NonZeroU16;
 use std::path::Path;
@@ -16,6 +20,31 @@ pub fn block_tokens(text: &str) -> Result<NonZeroU16, String> {
 /// Token ids, written in decimal and separated by commas or white space.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tokens(pub Vec<u32>);
+
+impl Tokens {
+    /// Asks a node for the token ids of a lookup's text, without counting the lookup as traffic. The result is empty if
+    /// the node doesn't tokenize the text.
+    ///
+    /// # Errors
+    /// No node answers, or the flags for the connection are wrong.
+    pub async fn of_text(target: &Target, request: LookupRouteRequest) -> Result<Self> {
+        let config = ClientConfig { is_dry_run: true, ..target.config().map_err(usage)? };
+        match Client::new(config).map_err(usage)?.lookup(request).await {
+            Ok(answer) => Ok(Self(answer.message.token_ids)),
+            Err(error) => Err(anyhow!("can't tokenize the text: {}", with_next_step(&error))),
+        }
+    }
+
+    /// Hashes the full blocks.
+    ///
+    /// # Errors
+    /// The tokens don't fill a block.
+    pub fn to_chain(&self, block_tokens: NonZeroU16) -> Result<HashChain> {
+        let chain = HashChain::from_tokens(&self.0, block_tokens.into());
+        ensure!(!chain.is_empty(), "{} tokens are less than one block of {block_tokens}", self.0.len());
+        Ok(chain)
+    }
+}
 
 impl std::str::FromStr for Tokens {
     type Err = anyhow::Error;
@@ -48,7 +77,7 @@ pub enum Stdin {
 pub fn read_stdin() -> Result<Stdin> {
     let stdin = std::io::stdin();
     if stdin.is_terminal() {
-        bail!("nothing to send: use --blocks, --prefix-hash or --tokens, or pipe in token ids or JSON (see --help)");
+        bail!("nothing to send: use --text, --tokens or --blocks, or pipe in token ids or JSON (see --help)");
     }
     let mut bytes = Vec::new();
     stdin.lock().take(STDIN_BYTES_MAX + 1).read_to_end(&mut bytes).context("can't read standard input")?;

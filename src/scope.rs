@@ -1,5 +1,7 @@
 //! Flags for the tenant, model, hash scheme and adapter of a message.
 
+use prefixd_proto::inferencecache::LookupRouteRequest;
+
 /// Values for fields that JSON from standard input leaves out.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Scope {
@@ -18,6 +20,14 @@ pub struct Scope {
 }
 
 impl Scope {
+    /// Sets all empty names of a lookup.
+    pub fn fill_lookup(&self, request: &mut LookupRouteRequest) {
+        self.fill_tenant(&mut request.tenant_id);
+        self.fill_model(&mut request.model_id);
+        self.fill_scheme(&mut request.hash_scheme);
+        self.fill_adapter(&mut request.adapter_id);
+    }
+
     /// Sets the tenant, if it is empty, to the flag or its default.
     pub fn fill_tenant(&self, field: &mut String) {
         fill(field, self.tenant.as_deref(), "default");

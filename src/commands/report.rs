@@ -7,6 +7,7 @@ use crate::scope::Scope;
 use anyhow::{Context, Result, bail};
 use prefixd_client::flags::{Target, with_next_step};
 use prefixd_client::{Client, HashChain};
+use prefixd_index::RankConfig;
 use prefixd_proto::call_failure::CallFailure;
 use prefixd_proto::inferencecache as pb;
 use prefixd_proto::ingest::{self, DropCounts};
@@ -23,6 +24,7 @@ Specify the cached prefix in one of these ways:
   --blocks HEX,HEX,...  hashes of a prompt's blocks, with --block-tokens tokens each
   --prefix-hash HEX     one hash for the whole prefix, with --prefix-tokens tokens
   --tokens N,N,...      token ids: hashed locally in blocks of --block-tokens
+  --text TEXT           text: tokenized by a node as for `prefixd lookup --text`, then hashed like --tokens
   standard input        token ids separated by commas or white space, or whole messages as JSON
 The replica's stats can be reported with or without a prefix.
 
@@ -72,11 +74,14 @@ pub struct Args {
     /// Token ids, hashed by this command
     #[arg(long, value_name = "N,N", group = "input")]
     tokens: Option<Tokens>,
-    /// Tokens per block of --blocks and --tokens; must equal the block size of the model's other replicas
+    /// Text of the prompt; needs a node with the model's tokenizer, and the right to look up
+    #[arg(long, group = "input", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    text: Option<String>,
+    /// Tokens per block of --blocks, --tokens and --text; must equal the block size of the model's other replicas
     #[arg(long, value_name = "N", default_value = "16", value_parser = input::block_tokens)]
     block_tokens: NonZeroU16,
     /// Number of tokens that --prefix-hash covers
-    #[arg(long, value_name = "N", conflicts_with_all = ["blocks", "tokens"])]
+    #[arg(long, value_name = "N", conflicts_with_all = ["blocks", "tokens", "text"])]
     prefix_tokens: Option<i32>,
     /// Cache tier: T1 (engine), T2 (offloaded) or T3 (remote)
     #[arg(long, default_value = "T1", value_parser = json::parse_tier)]
@@ -156,7 +161,10 @@ impl Stats {
 }
 
 /// Runs the subcommand.
-pub(super) async fn run(args: Args) -> Result<ExitCode> {
+pub(super) async fn run(mut args: Args) -> Result<ExitCode> {
+    if let Some(text) = args.text.take() {
+        args.tokens = Some(tokenize(&args, text).await?);
+    }
     let reports = build_reports(&args).map_err(usage)?;
     check(&reports).map_err(usage)?;
     let client = args.target.client().map_err(usage)?;
@@ -186,6 +194,26 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
         ""
     };
     bail!("{}\n{} of {total} messages were acknowledged{hint}", with_next_step(&error), sent.updates + sent.events)
+}
+
+/// Asks a node for the token ids of a text, and warns if they are too few for a match.
+async fn tokenize(args: &Args, prompt_text: String) -> Result<Tokens> {
+    let mut request = pb::LookupRouteRequest { prompt_text, ..Default::default() };
+    args.scope.fill_lookup(&mut request);
+    let model = request.model_id.clone();
+    let tokens = Tokens::of_text(&args.target, request).await?;
+    let count = tokens.0.len();
+    if count == 0 {
+        bail!("the node didn't tokenize the text\nDoes its --tokenizer-models-dir have the model {model:?}?");
+    }
+    let minimum = RankConfig::default().minimum_matched_tokens;
+    if !args.evict && count < minimum as usize {
+        eprintln!(
+            "warning: the text has only {count} tokens. Lookups ignore a match below the node's \
+             --minimum-matched-tokens, by default {minimum}"
+        );
+    }
+    Ok(tokens)
 }
 
 /// Checks all parts of the messages: nodes drop and count invalid ones, and acknowledge the rest.
@@ -281,7 +309,7 @@ fn build_prefix_reports(args: &Args) -> Result<Vec<Report>> {
         None if stats.is_some() => return Ok(vec![update(Vec::new(), stats)]),
         None => match input::read_stdin()? {
             Stdin::Json(text) => return Ok(json::parse_reports(&text)?),
-            Stdin::Tokens(tokens) => hash_tokens(args, &tokens)?,
+            Stdin::Tokens(tokens) => tokens.to_chain(args.block_tokens)?.into_entry(),
         },
     };
     if !args.evict {
@@ -310,15 +338,7 @@ fn entry_from_flags(args: &Args) -> Option<Result<pb::PrefixEntry>> {
         let token_count = args.prefix_tokens.unwrap_or(0);
         return Some(Ok(pb::PrefixEntry { prefix_hash, token_count, ..Default::default() }));
     }
-    args.tokens.as_ref().map(|tokens| hash_tokens(args, tokens))
-}
-
-fn hash_tokens(args: &Args, tokens: &Tokens) -> Result<pb::PrefixEntry> {
-    let chain = HashChain::from_tokens(&tokens.0, args.block_tokens.into());
-    if chain.is_empty() {
-        bail!("{} tokens are less than one block of {}", tokens.0.len(), args.block_tokens);
-    }
-    Ok(chain.into_entry())
+    args.tokens.as_ref().map(|tokens| tokens.to_chain(args.block_tokens).map(HashChain::into_entry))
 }
 
 fn update(prefixes: Vec<pb::PrefixEntry>, stats: Option<pb::ReplicaStats>) -> Report {

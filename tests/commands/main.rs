@@ -10,6 +10,7 @@ mod exit_codes;
 mod explain;
 mod one_address;
 mod replicas;
+mod report;
 mod telemetry;
 mod templates;
 mod tenants;

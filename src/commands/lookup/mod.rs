@@ -7,8 +7,9 @@ mod request;
 use crate::commands::ctl::node_port::{AdminTls, NodePort};
 use crate::commands::ports::Discovery;
 use crate::error::usage;
+use crate::input::Tokens;
 use crate::print;
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Result, anyhow};
 use prefixd_proto::admin::{ExplainRouteRequest, ExplainRouteResponse};
 use prefixd_proto::inferencecache::LookupRouteRequest;
 use prefixd_server::advice;
@@ -67,8 +68,7 @@ pub async fn explain(args: &Args) -> Result<String> {
         if admin.is_some() && discovery.is_none() {
             return Err(usage("only the gRPC port tokenizes a text: pass its address with --server"));
         }
-        let token_ids = args.lookup.token_ids(request.clone()).await;
-        request.token_ids = token_ids.context("can't tokenize the text")?;
+        request.token_ids = Tokens::of_text(&args.lookup.target, request.clone()).await?.0;
     }
     let port = NodePort::select(admin, discovery, args.explain.tls.files()).await?;
     let response = ask(&port, request.clone()).await?;

@@ -5,7 +5,7 @@ use crate::error::usage;
 use crate::input::{self, Stdin, Tokens};
 use crate::scope::Scope;
 use crate::{print, table};
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, anyhow};
 use prefixd_client::flags::{Target, with_next_step};
 use prefixd_client::{ClientResponse, HashChain};
 use prefixd_proto::inferencecache as pb;
@@ -102,11 +102,7 @@ impl Args {
         } else if let Some(tokens) = &self.tokens {
             request.token_ids.clone_from(&tokens.0);
         } else if let Some(tokens) = &self.hash_tokens {
-            let chain = HashChain::from_tokens(&tokens.0, self.block_tokens.into());
-            if chain.is_empty() {
-                bail!("{} tokens are less than one block of {}", tokens.0.len(), self.block_tokens);
-            }
-            chain.set_input(&mut request);
+            tokens.to_chain(self.block_tokens)?.set_input(&mut request);
         } else if let Some(text) = &self.text {
             request.prompt_text.clone_from(text);
         } else {
@@ -115,23 +111,11 @@ impl Args {
                 Stdin::Tokens(tokens) => request.token_ids = tokens.0,
             }
         }
-        self.scope.fill_tenant(&mut request.tenant_id);
-        self.scope.fill_model(&mut request.model_id);
-        self.scope.fill_scheme(&mut request.hash_scheme);
-        self.scope.fill_adapter(&mut request.adapter_id);
+        self.scope.fill_lookup(&mut request);
         if let Some(ttft_ms) = self.ttft_ms {
             request.slo.get_or_insert_default().ttft_ms = ttft_ms;
         }
         Ok(request)
-    }
-
-    /// Token ids of the request's prompt text, as a node computes them for a lookup. Empty if the node has no tokenizer for it.
-    ///
-    /// # Errors
-    /// No node answers, or the flags for the connection are wrong.
-    pub async fn token_ids(&self, request: pb::LookupRouteRequest) -> Result<Vec<u32>> {
-        let answer = self.target.client()?.lookup(request).await;
-        answer.map(|answer| answer.message.token_ids).map_err(|error| anyhow!(with_next_step(&error)))
     }
 }
 

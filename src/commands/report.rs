@@ -49,10 +49,10 @@ Exit code: 0 if everything was acknowledged; 1 if not (it is safe to repeat the 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
 Examples:
-  prefixd report --server node1:9090 --replica engine-1 --tenant acme --model llama --tokens $(seq -s, 64)
-  prefixd report --replica engine-1 --tenant acme --model llama --blocks 0a01,0a02 --block-tokens 64
-  prefixd report --replica engine-1 --tenant acme --model llama --evict --blocks 0a02
-  prefixd report --replica engine-1 --tenant acme --model llama --hit-rate 0.6 --pressure 0.3";
+  prefixd report --server node1:9090 --replica engine-1 --model llama --tokens $(seq -s, 64)
+  prefixd report --replica engine-1 --model llama --blocks 0a01,0a02 --block-tokens 64
+  prefixd report --replica engine-1 --model llama --evict --blocks 0a02
+  prefixd report --replica engine-1 --model llama --hit-rate 0.6 --pressure 0.3";
 
 /// Flags of `prefixd report`.
 #[derive(Debug, clap::Args)]

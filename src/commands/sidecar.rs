@@ -33,9 +33,9 @@ Exit code: 0 after SIGTERM or SIGINT, or if --check finds no problem; 1 if it fi
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
 Examples:
-  prefixd sidecar --engine http://127.0.0.1:8000 --server prefixd:9090 --tenant acme --check
-  prefixd sidecar --engine http://127.0.0.1:8000 --server prefixd:9090 --tenant acme
-  prefixd sidecar --engine http://10.0.0.7:8000,http://10.0.0.8:8000 --server prefixd:9090 --tenant acme";
+  prefixd sidecar --engine http://127.0.0.1:8000 --server prefixd:9090 --check
+  prefixd sidecar --engine http://127.0.0.1:8000 --server prefixd:9090
+  prefixd sidecar --engine http://10.0.0.7:8000,http://10.0.0.8:8000 --server prefixd:9090";
 
 /// Flags of `prefixd sidecar`.
 #[derive(Debug, clap::Args)]

@@ -26,7 +26,7 @@ DELAY = 3
 USER = 1000680000
 ARBITRARY_USER = f"podSecurityContext.runAsUser={USER},podSecurityContext.runAsGroup=0,podSecurityContext.fsGroup={USER}"
 # The flags of the guide's first lookup.
-FIRST_CALL = "--tenant demo --model llama --blocks 0a01,0a02 --block-tokens 64"
+FIRST_CALL = "--model llama --blocks 0a01,0a02 --block-tokens 64"
 UPGRADE = "helm upgrade prefixd deploy/statefulset --reset-then-reuse-values"
 ZONE = "topology.kubernetes.io/zone"
 Request = collections.namedtuple("Request", "client pool start end turn status engine reason cached error")

@@ -121,10 +121,14 @@ fn the_commands_of_the_api_reference_work() {
 }
 
 #[test]
-fn the_commands_for_a_local_index_work() {
+fn the_commands_for_a_local_index_and_its_sidecar_work() {
     let mut page = Page::read(Path::new("docs/index/run-the-index.md"));
     let end = page.blocks.iter().position(|block| block.text.contains("openssl")).expect("the next section exists");
     page.blocks.truncate(end);
+    let sidecar = Page::read(Path::new("docs/index/run-a-sidecar.md")).blocks;
+    let start = sidecar.iter().position(|block| block.text.contains("simulated-engine")).expect("the section exists");
+    // The section starts the engine, lists it, and shows the list.
+    page.blocks.extend(sidecar.into_iter().skip(start).take(3));
     run(&page);
 }
 

@@ -17,7 +17,8 @@ def run_examples(page: Path, node: Node) -> dict[str, object]:
     names: dict[str, object] = {}
     for flag, block in blocks:
         text = block.replace("127.0.0.1:9090", node.grpc).replace("127.0.0.1:9004", node.addresses["route"])
-        text = text.replace('tenant="acme"', f'tenant="{page.stem}"')
+        # All tests share the node, so each guide gets a tenant of its own.
+        text = re.sub(r'os.environ.get\("PREFIXD_SERVER", (".*?")\)', rf'\1, tenant="{page.stem}"', text)
         code = compile(text, page.name, "exec")
         if flag:
             continue

@@ -41,10 +41,10 @@ match; 2 for an invalid request.";
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
 Examples:
-  prefixd lookup --server node1:9090 --tenant acme --model llama --tokens $(seq -s, 80)
-  prefixd lookup --tenant acme --model llama --blocks 0a01,0a02,0a03 --block-tokens 64
-  prefixd lookup --tenant acme --model llama --json < request.json
-  prefixd lookup --tenant acme --model llama --explain < request.json";
+  prefixd lookup --server node1:9090 --model llama --tokens $(seq -s, 80)
+  prefixd lookup --model llama --blocks 0a01,0a02,0a03 --block-tokens 64
+  prefixd lookup --model llama --json < request.json
+  prefixd lookup --model llama --explain < request.json";
 
 /// Flags of `prefixd lookup`.
 #[derive(Debug, clap::Args)]

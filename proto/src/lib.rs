@@ -30,6 +30,7 @@ pub use generated::prefixd::node::v2 as node;
 #[expect(
     missing_docs,
     clippy::allow_attributes,
+    clippy::large_enum_variant,
     clippy::missing_errors_doc,
     reason = "generated; the comments are in the .proto files"
 )]

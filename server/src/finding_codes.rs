@@ -41,7 +41,7 @@ pub const NODE_BEHIND: Code = Code::new("node_behind", "A node is behind");
 /// The node knows no engine, and has no other finding.
 pub const NO_ENGINES: Code = Code::new("no_engines", "No engine has reported its cache yet");
 
-/// Every engine has announced that it stops.
+/// Every engine has announced that it stops, or is assumed to be gone.
 pub const ALL_ENGINES_STOPPED: Code = Code::new("all_engines_stopped", "All engines have stopped");
 
 /// Every engine that has not stopped is silent.

@@ -13,8 +13,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-/// A node samples the first lookup in each interval of this length. This also bounds the memory of the samples.
+/// A node samples one lookup in this time, on average. This also bounds the memory of the samples.
 const SAMPLE_INTERVAL_US: u64 = 50_000;
+/// Number of consecutive lookups that are sampled after a pause, so that a single burst suffices for a finding.
+const BURST: u64 = 10;
 /// Maximum number of samples that wait for the next evaluation.
 const QUEUE_LENGTH: usize = 64;
 /// Time for which a finding is valid. Nodes repeat their evaluations every second.
@@ -81,8 +83,8 @@ impl Sample {
 
 /// The new samples of this node, and the findings in the samples of all nodes.
 pub(crate) struct LookupSamples {
-    /// Number of the interval of the latest sample.
-    sampled_interval: AtomicU64,
+    /// Cluster time from which the next lookup is sampled.
+    due_us: AtomicU64,
     sender: mpsc::SyncSender<Sample>,
     queue: Mutex<mpsc::Receiver<Sample>>,
     /// The latest finding with each code, and its time.
@@ -92,17 +94,16 @@ pub(crate) struct LookupSamples {
 impl Default for LookupSamples {
     fn default() -> Self {
         let (sender, queue) = mpsc::sync_channel(QUEUE_LENGTH);
-        Self { sampled_interval: AtomicU64::new(0), sender, queue: Mutex::new(queue), findings: Mutex::default() }
+        Self { due_us: AtomicU64::new(0), sender, queue: Mutex::new(queue), findings: Mutex::default() }
     }
 }
 
 impl LookupSamples {
-    /// Claims the sample of the current interval. Returns false if another lookup has claimed it.
+    /// Claims the next sample. Returns false if none is due.
     pub(crate) fn try_claim(&self, now_us: u64) -> bool {
-        let interval = now_us / SAMPLE_INTERVAL_US;
-        // The load keeps most lookups from writing to the shared cache line.
-        self.sampled_interval.load(Ordering::Relaxed) != interval
-            && self.sampled_interval.swap(interval, Ordering::Relaxed) != interval
+        let earliest_us = now_us.saturating_sub(BURST * SAMPLE_INTERVAL_US);
+        let claim = |due_us: u64| (due_us <= now_us).then(|| due_us.max(earliest_us) + SAMPLE_INTERVAL_US);
+        self.due_us.fetch_update(Ordering::Relaxed, Ordering::Relaxed, claim).is_ok()
     }
 
     /// Queues a sample, without a lock. The sample is dropped if the queue is full.

@@ -4,6 +4,7 @@
 use crate::catalog::directory::ReplicaSlots;
 use crate::catalog::names::Replica;
 use crate::catalog::tables::{NO_PARENT, NameKind, NamedItem, Tables};
+use crate::engine::Registration;
 use crate::fingerprint;
 use crate::lookup::config::LookupRules;
 use crate::lookup::explanation::{Explanation, InputKind, LookupInput, ReplicaDepth, ReplicaMatch, RunEnd};
@@ -20,7 +21,7 @@ use crate::rows::PartitionName;
 use crate::store::chain_lookup::{self, ChainProbe, Match};
 use crate::store::reported_tier;
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Maximum number of replicas in an explanation.
@@ -29,7 +30,7 @@ const MAX_REPLICAS: usize = 4_096;
 const MAX_LISTED: usize = 20;
 /// Largest block size that is tried for token ids without a match.
 const MAX_BLOCK_TOKENS: usize = 2_048;
-/// A quota counts as reached from this share, because engines remove entries between the quota's evictions.
+/// After an eviction, a quota stays full down to this share, because engines also remove entries.
 const FULL_QUOTA_SHARE: f64 = 0.9;
 
 impl<B: AsRef<[u8]>> Search<'_, '_, B> {
@@ -49,8 +50,17 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     /// Implements [`crate::View::unknown_name`].
     pub(crate) fn unknown_name(&self) -> Option<Gate> {
         if let Some(gate) = self.name_without_entries() {
-            let has_engine = !self.tables.engines.load().of_scope(self.scope_names()).is_empty();
-            return (!has_engine).then_some(gate);
+            let LookupRequest { tenant, model, .. } = *self.request;
+            let engines = self.tables.engines.load();
+            return if !engines.of_scope(self.scope_names()).is_empty() {
+                None
+            } else if engines.of_model(tenant, model).next().is_some() {
+                Some(Gate::UnknownHashScheme)
+            } else if gate == Gate::UnknownTenant && engines.of_tenant(tenant).next().is_some() {
+                Some(Gate::UnknownModel)
+            } else {
+                Some(gate)
+            };
         }
         let names = resolve_names(self.tables, self.request)?;
         names.partition.is_none().then_some(Gate::UnknownAdapter)
@@ -293,12 +303,32 @@ impl<B: AsRef<[u8]>> BlockHolders<'_, '_, B> {
 /// Implements [`crate::View::full_quota`].
 pub(crate) fn full_quota(tables: &Tables, tenant: &str) -> Option<u64> {
     let quota = *tables.settings.load().policies.quotas.get(tenant)?;
-    let prefixes = tables.tenant(tenant, &tables.names.guard()).map_or(0, |tenant| tenant.prefixes.get());
-    (prefixes as f64 >= FULL_QUOTA_SHARE * quota as f64).then_some(quota)
+    let guard = tables.names.guard();
+    let tenant = tables.tenant(tenant, &guard);
+    let prefixes = tenant.map_or(0, |tenant| tenant.prefixes.get());
+    let has_evictions = tenant.is_some_and(|tenant| tenant.evicted_entries.get() > 0);
+    let full_share = if has_evictions { FULL_QUOTA_SHARE } else { 1.0 };
+    (prefixes as f64 >= full_share * quota as f64).then_some(quota)
+}
+
+/// Implements [`crate::View::reported_names`].
+pub(crate) fn reported_names<B>(tables: &Tables, request: &LookupRequest<'_, B>, gate: Gate) -> Vec<Arc<str>> {
+    let mut names = BTreeSet::from_iter(known_names(tables, request, gate));
+    for shared in tables.engines.load().iter().filter(|shared| shared.is_active()) {
+        let Registration { id, info, .. } = &shared.engine.registration;
+        let name = match gate {
+            Gate::UnknownTenant => &id.tenant,
+            Gate::UnknownModel if id.tenant == request.tenant => &id.model,
+            Gate::UnknownHashScheme if id.tenant == request.tenant && id.model == request.model => &info.scheme,
+            _ => continue,
+        };
+        names.insert(name.as_str().into());
+    }
+    names.into_iter().collect()
 }
 
 /// Suggests alternatives for the missing or unknown name that `gate` refused: the names that have entries.
-pub(crate) fn known_names<B>(tables: &Tables, request: &LookupRequest<'_, B>, gate: Gate) -> Vec<Arc<str>> {
+fn known_names<B>(tables: &Tables, request: &LookupRequest<'_, B>, gate: Gate) -> Vec<Arc<str>> {
     let guard = tables.names.guard();
     let domain = tables.domain(request.tenant, request.model, &guard);
     let siblings = match gate {

@@ -116,12 +116,13 @@ impl View {
         self.with_search(request, self.status().time_us, &RankConfig::default(), |search| search.unknown_name())
     }
 
-    /// Returns up to 20 names with entries that could replace an [unknown name](Self::unknown_name). Scans all names.
-    pub fn known_names(&self, request: &LookupRequest<'_, &[u8]>, gate: Gate) -> Vec<Arc<str>> {
-        explain::known_names(&self.tables, request, gate)
+    /// Returns names that could replace an [unknown name](Self::unknown_name): those of active engines, and up to 20
+    /// that have entries. Scans all names.
+    pub fn reported_names(&self, request: &LookupRequest<'_, &[u8]>, gate: Gate) -> Vec<Arc<str>> {
+        explain::reported_names(&self.tables, request, gate)
     }
 
-    /// Returns a tenant's quota in prefixes, if the tenant uses at least 90% of it.
+    /// Returns a tenant's quota in prefixes, if the tenant uses all of it, or at least 90% after an eviction.
     pub fn full_quota(&self, tenant: &str) -> Option<u64> {
         explain::full_quota(&self.tables, tenant)
     }

@@ -40,21 +40,20 @@ fn describe(summary: &&EngineSummary) -> String {
 fn inactive(engines: &[EngineSummary], view: &View, now_us: u64) -> Option<Finding> {
     let with_status = |status| engines.iter().filter(move |summary| summary.state.status == status);
     let mut silent: Vec<_> = with_status(EngineStatus::Silent).collect();
+    silent.retain(|summary| now_us.saturating_sub(summary.state.last_report_us) < GONE_AFTER_US);
     let registered_replicas = engines.iter().filter(|summary| view.has_replica(&summary.engine.registration.id));
     let has_unregistered = view.replica_count() > registered_replicas.count() as u64;
     let are_all_inactive = !engines.is_empty() && !has_unregistered && with_status(EngineStatus::Active).count() == 0;
     if are_all_inactive && silent.is_empty() {
+        let problem = "all engines have shut down, or have been silent for several minutes";
         let fix = "start the engines and their sidecars";
-        return Some(
-            Finding::new(Severity::NoHints, codes::ALL_ENGINES_STOPPED, "all engines have shut down", fix).public(),
-        );
+        return Some(Finding::new(Severity::NoHints, codes::ALL_ENGINES_STOPPED, problem, fix).public());
     }
     let fix = "if these engines still run, restart their sidecars or check the sidecars' logs";
     if are_all_inactive {
         let problem = format!("all engines have stopped reporting: {}", producer_names::list(&silent, describe));
         return Some(Finding::new(Severity::NoHints, codes::ALL_ENGINES_SILENT, problem, fix));
     }
-    silent.retain(|summary| now_us.saturating_sub(summary.state.last_report_us) < GONE_AFTER_US);
     if silent.is_empty() {
         return None;
     }

@@ -26,7 +26,7 @@ pub(crate) const REGISTERED_GAP_FIX: &str = "check that the index and the tenant
 pub(crate) const UNREGISTERED_GAP_FIX: &str =
     "start the nodes with --match-rule deepest-block, or let the producer report its blocks again within the TTL";
 /// The fix for a tenant that has reached its quota.
-pub(crate) const QUOTA_FIX: &str = "raise the quota with `prefixd ctl tenant set`";
+pub(crate) const QUOTA_FIX: &str = "raise the quota with `prefixd ctl tenant set`, or at the source of the policies";
 /// The gates that can refuse a lookup because the index has evicted its prompt.
 const GATES_AFTER_EVICTION: [Gate; 7] = [
     Gate::EmptyIndex,
@@ -99,7 +99,7 @@ fn explain_gate(gate: Gate, request: &LookupRouteRequest, response: &ExplainRout
         Gate::NoFullBlock => "The token ids don't fill a block. Prompts shorter than one block get no hint.".into(),
         Gate::NoInput => "The request has no block_hashes, prefix_hash or token_ids. Send one of them.".into(),
         Gate::EmptyIndex => {
-            "The index is empty. No engine reports its cache to this cluster, or all entries have expired.".into()
+            "The index is empty. No engine has reported a block, or all entries have expired or were removed.".into()
         }
         Gate::ZeroTokenCounts => "Replicas hold the first blocks, but their block_token_counts are 0. Send the number \
             of tokens of each block."
@@ -117,14 +117,19 @@ fn explain_gate(gate: Gate, request: &LookupRouteRequest, response: &ExplainRout
         Gate::EmptyModel => format!("The request has no model_id. Models of the tenant: {names}."),
         Gate::EmptyHashScheme => format!("The request has no hash_scheme. Schemes of the model: {names}."),
         Gate::UnknownTenant => {
-            format!("No engine reports for the tenant {tenant_id:?}. Tenants in the index: {names}.")
+            format!("The index has no entries of the tenant {tenant_id:?}. Tenants in the index: {names}.")
         }
-        Gate::UnknownModel => format!("No engine reports the model {model_id:?} for this tenant. Its models: {names}."),
+        Gate::UnknownModel => {
+            format!("The index has no entries of the model {model_id:?} for this tenant. Its models: {names}.")
+        }
         Gate::UnknownHashScheme => {
-            format!("No engine reports hashes of the scheme {hash_scheme:?}. Schemes of the model: {names}.")
+            format!("The index has no hashes of the scheme {hash_scheme:?}. Schemes of the model: {names}.")
         }
         Gate::UnknownAdapter => {
-            format!("No engine reports the adapter {adapter_id:?}. Adapters of the model: {}.", list_adapters(response))
+            format!(
+                "The index has no entries of the adapter {adapter_id:?}. Adapters of the model: {}.",
+                list_adapters(response)
+            )
         }
         Gate::MinimumPrefixTokens => format!(
             "The request covers {} tokens, and minimum_prefix_tokens is {}. Lower the limit in the tenant's policy if \

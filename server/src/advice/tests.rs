@@ -2,7 +2,7 @@
 
 use super::traffic::{Traffic, unknown_tenant};
 use super::{engines, lookup};
-use crate::lookup_samples::Sample;
+use crate::lookup_samples::{LookupSamples, Sample};
 use prefixd_index::command::{Batch, Command, StampedCommand};
 use prefixd_index::delta::{Chain, Delta, EngineDelta, EntryGroup, SingleHashes, Stats, Update};
 use prefixd_index::engine::{EngineInfo, Registration, ReplicaId, SilentEngine};
@@ -110,7 +110,7 @@ impl Fleet {
         let known = self.index.view().engine(&id).unwrap();
         let silent =
             SilentEngine { id, epoch: known.engine.epoch, sequence: known.state.sequence, since_us: self.now_us };
-        self.apply(Command::SilenceEngine(silent.into()));
+        self.apply(Command::SilenceEngine(silent));
     }
 
     fn set_quota(&mut self, prefixes: u64) {
@@ -258,6 +258,8 @@ fn a_silent_engine_is_named_for_less_than_five_minutes() {
     assert_eq!(fleet.engine_findings(), []);
     fleet.silence(engine("a"));
     assert_finding(&fleet.engine_findings(), "all_engines_silent", &["replica \"a\""]);
+    fleet.wait(299);
+    assert_eq!(fleet.engine_findings()[0].code.name, "all_engines_stopped");
 }
 
 #[test]
@@ -267,4 +269,36 @@ fn a_prompt_without_a_resume_point_is_explained() {
     fleet.compute(engine("a"), &unique_prompt(0));
     let advice = fleet.explain(&unique_prompt(0));
     assert!(advice.contains("no resume point") && !advice.contains("block size"), "{advice}");
+}
+
+#[test]
+fn idle_engines_do_not_hide_missed_hits() {
+    let mut fleet = Fleet::new(0.5);
+    fleet.serve(with_system_prompt, |ids| request(&ids[2..]));
+    fleet.hit_rate = 0.0;
+    fleet.register(engine("idle"));
+    fleet.look_up(request(&unique_prompt(0)));
+    assert_finding(&fleet.findings, "hits_missed", &["hit rate of 50%"]);
+}
+
+#[test]
+fn a_quota_that_has_evicted_nothing_is_not_blamed() {
+    let mut fleet = Fleet::new(0.9);
+    fleet.set_quota(fleet.index.totals().prefixes + 1);
+    assert!(!fleet.explain(&unique_prompt(0)).contains("quota"));
+}
+
+#[test]
+fn a_tenant_with_a_quota_of_zero_is_healthy() {
+    let mut fleet = Fleet::new(0.9);
+    fleet.set_quota(0);
+    fleet.serve(with_system_prompt, request);
+    assert_eq!(fleet.findings, []);
+}
+
+#[test]
+fn a_burst_of_lookups_gives_enough_samples_for_a_finding() {
+    let samples = LookupSamples::default();
+    let sampled = (0..600).filter(|_| samples.try_claim(SECOND_US)).count();
+    assert!((10..20).contains(&sampled), "{sampled}");
 }

@@ -50,7 +50,8 @@ struct ModelSamples<'a> {
 impl Traffic {
     /// Adds new samples, forgets old samples, and returns the findings. `now_us` is the cluster time.
     pub(crate) fn evaluate(&mut self, new: Vec<Sample>, view: &View, now_us: u64, now: Instant) -> Vec<Finding> {
-        self.samples.extend(new);
+        // With a quota of 0, the operator has decided that a tenant's lookups miss.
+        self.samples.extend(new.into_iter().filter(|sample| view.full_quota(&sample.names.tenant) != Some(0)));
         self.samples.retain(|sample| now < sample.at + WINDOW);
         self.update_from_index(view, now_us);
 
@@ -114,7 +115,7 @@ pub fn unknown_tenant(subject: &str, tenant: &str, view: &View) -> Option<Findin
 /// Shows the unknown name of a request beside the names that producers report; `None` if they report none.
 fn unknown_name(subject: &str, request: &LookupRequest<'_, &[u8]>, view: &View) -> Option<Finding> {
     let gate = view.unknown_name(request)?;
-    let known = view.known_names(request, gate);
+    let known = view.reported_names(request, gate);
     if known.is_empty() {
         return None;
     }
@@ -129,10 +130,10 @@ fn unknown_name(subject: &str, request: &LookupRequest<'_, &[u8]>, view: &View) 
     if gate != Gate::UnknownTenant {
         problem += &format!(" for the tenant {:?}", shorten(request.tenant));
     }
-    let fix = match view.full_quota(request.tenant) {
-        Some(_) => format!("the tenant's quota may have evicted the entries of that {kind}: {QUOTA_FIX}"),
-        None => format!("use the same {kind} in the gateway and in the sidecars, or start the missing engines"),
-    };
+    let mut fix = format!("use the same {kind} in the gateway and in the sidecars, or start the missing engines");
+    if view.full_quota(request.tenant).is_some() {
+        fix += "; the tenant's full quota may also have evicted their entries";
+    }
     Some(Finding::new(Severity::Degraded, codes::NAMES_UNKNOWN, problem, fix))
 }
 
@@ -202,15 +203,16 @@ impl ModelSamples<'_> {
         Some(Finding::new(Severity::Degraded, codes::HITS_MISSED, problem, fix))
     }
 
-    /// Returns the current hit rate of each active engine, from 0 to 1.
+    /// Returns the current hit rate of each active engine, up to 1. A rate of 0 is left out, because producers also
+    /// report it for an idle engine.
     fn hit_rates(&self, view: &View, now_us: u64) -> Vec<(ReplicaId, f64)> {
         let mut rates = Vec::new();
         for reported in view.replica_stats(self.tenant, self.model) {
             let id = self.replica_id(&reported.replica);
             let is_active = view.engine(&id).is_none_or(|engine| engine.state.status == EngineStatus::Active);
             let is_recent = now_us.saturating_sub(reported.reported_us) < MAX_STATS_AGE_US;
-            if is_active && is_recent && (0.0..=1.0).contains(&reported.stats.hit_rate) {
-                rates.push((id, reported.stats.hit_rate.into()));
+            if is_active && is_recent && reported.stats.hit_rate > 0.0 {
+                rates.push((id, reported.stats.hit_rate.min(1.0).into()));
             }
         }
         rates

@@ -17,7 +17,7 @@ use prefixd_proto::lookup_decoder::{EncodedLookup, Lookup, LookupDecoder};
 use prefixd_proto::lookups::LookupReply;
 use std::cell::RefCell;
 use std::num::NonZeroU32;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue};
 use tonic::{Request, Status};
 

@@ -17,8 +17,8 @@ use tonic::transport::Channel;
 pub(super) enum TenantCommand {
     /// List the tenants with their entries, memory, quota, TTL and evictions
     ///
-    /// The quota limits the prefixes, and is marked as full from 90%. The last column counts the entries that the quota
-    /// or a full index has evicted, since the node loaded its snapshot or the tenant was last empty.
+    /// The quota limits the prefixes. The last column counts the entries that the quota or a full index has evicted,
+    /// since the node loaded its snapshot or the tenant was last empty.
     List,
     /// Change the quota or TTL of one tenant; requires nodes with --policy-source=push
     #[command(group = clap::ArgGroup::new("limits").required(true).multiple(true))]

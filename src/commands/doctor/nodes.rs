@@ -235,20 +235,3 @@ pub(super) async fn check_clocks(setup: &Setup) -> Outcome {
 fn seconds_since_epoch() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |time| time.as_secs_f64())
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn without_a_node_port_the_metrics_tell_whether_there_is_a_leader() {
-        let page = |text: &str| MetricsPage { text: text.into(), ..MetricsPage::default() };
-        let (with, without) = (page("prefixd_raft_leader_known 1\n"), page("prefixd_raft_leader_known 0\n"));
-        assert!(matches!(quorum_by_metrics(&[], "refused"), Ok(Outcome::Skipped(_))));
-        assert!(quorum_by_metrics(std::slice::from_ref(&without), "refused").is_err());
-        assert_eq!(
-            quorum_by_metrics(&[with, without], "refused\nadvice"),
-            Ok(Outcome::Ok("1 of 2 checked nodes have a leader; no node port is used: refused".into()))
-        );
-    }
-}

@@ -412,7 +412,7 @@ async fn checks_addresses_and_names_sidecars_of_another_tenant() {
     wait_until("the node is ready", async || route(&server, &prompt("m", 0)).await["reason"] == "no_engine").await;
     chosen(&server, "/v1/route", "m").await;
     let findings = findings(&server).await;
-    assert!(findings.contains("sidecars report only for acme") && findings.contains("no_engine"), "{findings}");
+    assert!(findings.contains("producers report only \"acme\"") && findings.contains("no_engine"), "{findings}");
     server.stop().await;
 }
 

@@ -127,8 +127,8 @@ impl CommandSubmitter for Dispatcher {
         }
         match command {
             // Refused callers continue on another node, so their deltas must not reach the leader later.
-            Command::Deltas(batches) => tokio::select! {
-                result = self.forward_queue.send(leader, batches, bytes, deadline) => result,
+            Command::Deltas(_) => tokio::select! {
+                result = self.forward_queue.send(leader, command, bytes, deadline) => result,
                 error = self.next_refusal() => Err(ProposeError::Submit(error)),
             },
             unbatched => self.forward(leader, unbatched, deadline).await,

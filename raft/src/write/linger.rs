@@ -1,73 +1,115 @@
-//! Delays deltas briefly so that they share a log entry, which costs much more than a delta (see "What a log entry
-//! costs" in docs/index/storage.md). The deltas of two kinds of reports are delayed:
+//! How long a write waits to share a log entry, which costs much more than a delta.
 //!
-//! - *Engine reports* come from registered engines, which all report at about the same times.
-//! - *Queued reports* were acknowledged before their commit. All nodes send them at the start of each
-//!   [`QUEUED_INTERVAL`], and collect them for a short *window* from then on.
+//! A write is sent as soon as the writes in flight allow it, and takes along the writes that linger, of which there are
+//! two kinds. Reports of registered engines linger for 1 ms on a follower and 4 ms on the leader, which also spaces
+//! their entries by 25 ms, or by 80 ms while an entry is small and lacks a replica of the previous entry. Writes that
+//! are already acknowledged linger in their ingest queue until the next multiple of 100 ms, or until a caller waits for
+//! them. With `--default-ack queued`, all nodes send at the same multiples, and the leader holds all deltas from 4 ms
+//! before until 25 ms after each multiple.
 
 use crate::runtime::Runtime;
-use prefixd_index::command::{Batch, Command};
+use prefixd_index::command::Command;
 use prefixd_index::delta::Delta;
+use std::collections::BTreeSet;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::time::Instant;
 
-/// How long a follower waits for further engine reports before it forwards them.
-pub(crate) const FOLLOWER_LINGER: Duration = Duration::from_millis(1);
-/// How long the leader waits for the engine reports of the followers.
-pub(crate) const LEADER_LINGER: Duration = Duration::from_millis(4);
-/// Minimum time between two log entries with engine reports, unless the second entry is large.
-pub(crate) const REPORT_SPACING: Duration = Duration::from_millis(25);
-
-/// A small entry waits until this long after the previous entry for that entry's replicas to report again. The time is
-/// shorter than the interval of a sidecar's reports.
-pub(crate) const SMALL_ENTRY_SPACING: Duration = Duration::from_millis(80);
+/// Time within which reports that are due at the same moment reach one node.
+const FOLLOWER_LINGER: Duration = Duration::from_millis(1);
+/// Time within which reports that are due at the same moment reach the leader from all nodes.
+const LEADER_LINGER: Duration = Duration::from_millis(4);
+/// Time for which the leader collects reports in one log entry.
+const REPORT_SPACING: Duration = Duration::from_millis(25);
+/// Replaces [`REPORT_SPACING`] for a small entry that can expect more reports. Shorter than a sidecar's interval.
+const SMALL_ENTRY_SPACING: Duration = Duration::from_millis(80);
 /// An entry below this size is small: most of what its commit writes to the disk is overhead.
-pub(crate) const SMALL_ENTRY_BYTES: usize = 8 << 10;
+const SMALL_ENTRY_BYTES: usize = 8 << 10;
+/// Interval at which the ingest queues send acknowledged writes.
+pub(super) const QUEUED_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Interval at which the ingest queues send queued reports.
-pub(crate) const QUEUED_INTERVAL: Duration = Duration::from_millis(100);
-/// Window in which a follower collects its own queued reports.
-pub(crate) const FOLLOWER_WINDOW: Duration = Duration::from_millis(5);
-/// Window in which the leader collects the queued reports of all nodes.
-pub(crate) const LEADER_WINDOW: Duration = Duration::from_millis(30);
-/// A window opens this much before its interval, because the clock of another node may be ahead.
-const CLOCK_TOLERANCE: Duration = Duration::from_millis(5);
+/// The step of a write at which commands are combined.
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub(super) enum Role {
+    /// Before a call to the leader.
+    Follower,
+    /// Before a log entry.
+    Leader,
+}
+
+/// What the rule needs to know about a group of commands.
+#[derive(Default)]
+pub(super) struct Content {
+    /// Estimated size.
+    pub(super) bytes: usize,
+    /// The registered replicas that have a report in the group.
+    pub(super) replicas: BTreeSet<String>,
+    has_other_deltas: bool,
+}
+
+impl Content {
+    pub(super) fn add(&mut self, command: &Command, bytes: usize) {
+        self.bytes += bytes;
+        let Command::Deltas(batches) = command else { return };
+        for delta in batches.iter().flat_map(|batch| &batch.deltas) {
+            match delta {
+                Delta::Engine(delta) => _ = self.replicas.insert(delta.update.replica.clone()),
+                Delta::Update(_) | Delta::Event(_) => self.has_other_deltas = true,
+            }
+        }
+    }
+
+    pub(super) fn has_only_engine_reports(&self) -> bool {
+        !self.replicas.is_empty() && !self.has_other_deltas
+    }
+}
+
+/// The latest group that has lingered for reports of registered engines.
+pub(super) struct PreviousReports {
+    pub(super) sent_at: Instant,
+    pub(super) replicas: BTreeSet<String>,
+}
+
+/// The wait of one group of deltas.
+pub(super) struct Linger {
+    role: Role,
+    began: Instant,
+    /// Set if the wait began while the nodes were sending their queued reports: the time until all have arrived.
+    queued_reports_wait: Option<Duration>,
+}
+
+impl Linger {
+    pub(super) fn begin(role: Role, runtime: &impl Runtime) -> Self {
+        Self { role, began: runtime.now(), queued_reports_wait: queued_reports_wait(runtime) }
+    }
+
+    /// Returns the time at which a group is sent, unless its content changes before.
+    pub(super) fn end(&self, content: &Content, previous: Option<&PreviousReports>) -> Instant {
+        if self.role == Role::Follower {
+            let expects_more = content.has_only_engine_reports() || self.queued_reports_wait.is_some();
+            return if expects_more { self.began + FOLLOWER_LINGER } else { self.began };
+        }
+        let earliest = self.began + self.queued_reports_wait.unwrap_or_default();
+        if !content.has_only_engine_reports() {
+            return earliest;
+        }
+        let earliest = earliest.max(self.began + LEADER_LINGER);
+        let Some(previous) = previous else { return earliest };
+        // The replicas in the group have nothing to add, because each has only one report in flight.
+        let is_worth_waiting = content.bytes < SMALL_ENTRY_BYTES && !previous.replicas.is_subset(&content.replicas);
+        let spacing = if is_worth_waiting { SMALL_ENTRY_SPACING } else { REPORT_SPACING };
+        earliest.max(previous.sent_at + spacing)
+    }
+}
 
 /// Returns the time since the start of the current [`QUEUED_INTERVAL`], given the reading of a clock.
-pub(crate) fn time_in_interval(clock: Duration) -> Duration {
+pub(super) fn time_in_interval(clock: Duration) -> Duration {
     Duration::from_nanos((clock.as_nanos() % QUEUED_INTERVAL.as_nanos()) as u64)
 }
 
-/// Returns the time until the end of a window; `None` outside of it, or if this node queues no reports.
-pub(crate) fn rest_of_window(runtime: &impl Runtime, window: Duration) -> Option<Duration> {
+/// Returns how much longer queued reports can arrive; `None` if none are due, or if this node queues no reports.
+fn queued_reports_wait(runtime: &impl Runtime) -> Option<Duration> {
     let clock = Duration::from_micros(runtime.send_schedule_clock_us()?);
-    let open_for = time_in_interval(clock + CLOCK_TOLERANCE);
-    (window + CLOCK_TOLERANCE).checked_sub(open_for)
-}
-
-/// True if `batches` contain the delta of at least one engine report, and no other kind of delta.
-pub(crate) fn are_engine_reports(batches: &[Batch]) -> bool {
-    let mut deltas = batches.iter().flat_map(|batch| &batch.deltas).peekable();
-    deltas.peek().is_some() && deltas.all(|delta| matches!(delta, Delta::Engine(_)))
-}
-
-/// Returns the ids of the replicas that have a [`Delta::Engine`] in a command.
-pub(crate) fn reporting_replicas(command: &Command) -> impl Iterator<Item = &str> {
-    let batches = match command {
-        Command::Deltas(batches) => batches.as_slice(),
-        _ => &[],
-    };
-    batches.iter().flat_map(|batch| &batch.deltas).filter_map(|delta| match delta {
-        Delta::Engine(delta) => Some(delta.update.replica.as_str()),
-        Delta::Update(_) | Delta::Event(_) => None,
-    })
-}
-
-/// Receives the next item of `queue`, or returns `None` once `timer` has expired and the queue is empty.
-pub(crate) async fn recv_until<T>(queue: &mut mpsc::Receiver<T>, timer: impl Future<Output = ()>) -> Option<T> {
-    tokio::select! {
-        biased;
-        Some(item) = queue.recv() => Some(item),
-        () = timer => None,
-    }
+    // The reports of a node whose clock is ahead arrive before the interval starts.
+    let arriving_for = time_in_interval(clock + LEADER_LINGER);
+    (LEADER_LINGER + REPORT_SPACING).checked_sub(arriving_for)
 }

@@ -4,14 +4,16 @@
 //! path -> fair_share -> ingest_queue -> dispatcher -> admission -> proposer -> Raft      (this node leads)
 //!                                                  -> forwarding -> leader's admission   (another node leads)
 //! ```
+//!
+//! `forwarding` and `proposer` each run a `batcher`. `linger` says how long a write can wait.
 
 pub(crate) mod admission;
+mod batcher;
 pub(crate) mod dispatcher;
 pub(crate) mod early_acks;
 pub(crate) mod error;
 mod fair_share;
 pub(crate) mod forwarding;
-pub(crate) mod in_flight;
 pub(crate) mod ingest_queue;
 mod linger;
 pub(crate) mod path;

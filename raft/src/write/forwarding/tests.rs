@@ -1,8 +1,11 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::*;
+use crate::write::batcher::MAX_IN_FLIGHT;
 use crate::write::error::{CommittedCommand, ProposeError, SubmitError};
+use prefixd_index::command::Batch;
 use std::sync::Mutex;
+use std::time::Duration;
 use tokio::sync::Semaphore;
 
 /// Leader that answers when it is allowed to, and records the calls.
@@ -26,8 +29,8 @@ impl LeaderForwarder for Gate {
     }
 }
 
-fn batch(sequence: u64) -> Vec<Batch> {
-    vec![Batch { session: 1, sequence, deltas: Vec::new() }]
+fn batch(sequence: u64) -> Command {
+    Command::Deltas(vec![Batch { session: 1, sequence, deltas: Vec::new() }])
 }
 
 /// Sizes of the first batches: each large enough to be sent in a call of its own.
@@ -63,16 +66,16 @@ async fn sent(items: &[(u64, u64, usize)]) -> (Vec<(u64, Vec<u64>)>, Vec<Propose
 }
 
 #[tokio::test]
-async fn batches_waiting_commands_per_leader() {
+async fn batches_waiting_commands_for_the_latest_leader() {
     let first: Vec<(u64, u64, usize)> = (1..).zip(ALONE).map(|(number, bytes)| (number, 1, bytes)).collect();
     let behind = [(11, 1, 40), (12, 1, 40), (13, 1, 40), (14, 2, 40), (15, 2, 400), (16, 9, 40)];
     let (seen, outcomes) = sent(&[&first[..], &behind[..]].concat()).await;
     let alone = first.iter().map(|(number, leader, _)| (*leader, vec![*number]));
-    let together = [(1, vec![11, 12]), (1, vec![13]), (2, vec![14]), (2, vec![15]), (9, vec![16])];
+    let together = [(1, vec![11, 12]), (2, vec![13, 14]), (2, vec![15]), (9, vec![16])];
     assert_eq!(seen, alone.chain(together).collect::<Vec<_>>());
     let indexes: Vec<Option<u64>> =
         outcomes.iter().map(|outcome| outcome.as_ref().ok().map(|done| done.index)).collect();
-    assert_eq!(indexes[MAX_IN_FLIGHT..], [Some(71), Some(71), Some(71), Some(72), Some(72), None]);
+    assert_eq!(indexes[MAX_IN_FLIGHT..], [Some(71), Some(71), Some(72), Some(72), Some(72), None]);
 }
 
 #[tokio::test]

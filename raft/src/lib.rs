@@ -57,7 +57,7 @@ pub use recovery::{backup, recover};
 pub use state::change_history::{EntryChanges, HistoryPage};
 pub use state::dropped_reports::Producer;
 pub use transport::peer_error::PeerError;
-pub use write::early_acks::EarlyAck;
+pub use write::early_acks::{EarlyAck, MAX_OPEN_TIME};
 pub use write::error::SubmitError;
 pub use write::timeline::Timeline;
 

@@ -19,7 +19,7 @@ use crate::write::submitter::CommandSubmitter;
 use crate::write::timeline::LeaderTimes;
 use crate::write::timestamps::Timestamps;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::metrics::{RaftMetrics, RaftServerMetrics};
+use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
 use prefixd_index::command::Command;
 use prefixd_proto::node as wire;
@@ -28,9 +28,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
-
-/// Time that one attempt waits for a leader to be elected.
-const LEADER_WAIT: Duration = Duration::from_millis(200);
 
 /// Sends commands to the leader.
 pub(crate) struct Dispatcher {
@@ -120,7 +117,7 @@ impl CommandSubmitter for Dispatcher {
         let Some(RunningRaft { me, raft }) = self.context.running_raft() else {
             return Err(Unavailable::NotReplicating { status: self.context.no_raft_reason() }.into());
         };
-        let leader = current_leader(raft.metrics(), deadline).await.ok_or(ProposeError::NotLeader(None))?;
+        let leader = raft.server_metrics().borrow_watched().current_leader.ok_or(ProposeError::NotLeader(None))?;
         if leader == me.node_id {
             let proposed = tokio::time::timeout_at(deadline, self.propose_as_leader(command, bytes)).await;
             return proposed.map_err(|_| Unavailable::NoQuorum)?;
@@ -206,18 +203,6 @@ fn result_from_wire(response: wire::ForwardResponse) -> ProposeResult {
         // `Refused` is the wire name of a permanent rejection.
         Outcome::Refused => Err(Rejected::FromLeader(response.reason).into()),
     }
-}
-
-/// Returns the leader. If none is known, waits for one change of the metrics, at most for [`LEADER_WAIT`].
-async fn current_leader(
-    mut metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
-    deadline: Instant,
-) -> Option<u64> {
-    if let Some(leader) = metrics.borrow_watched().current_leader {
-        return Some(leader);
-    }
-    _ = tokio::time::timeout_at(deadline.min(Instant::now() + LEADER_WAIT), metrics.changed()).await;
-    metrics.borrow_watched().current_leader
 }
 
 /// Waits until a node other than `leader` leads, or Raft stops. It watches the server metrics, because the full

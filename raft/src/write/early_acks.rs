@@ -17,8 +17,9 @@ use tokio::time::Instant;
 /// Maximum number of open blocks of one tenant. They bypass its [fair share](super::fair_share) of the log, so they
 /// must take only a few milliseconds to apply.
 pub(super) const MAX_OPEN_BLOCKS: u64 = 4_096;
-/// A node stops acknowledging early while a write has been open for this long.
-pub(crate) const MAX_OPEN_TIME: Duration = Duration::from_secs(1);
+/// Time after which an acknowledged write is overdue. Its node stops acknowledging early, and a lookup waits no longer
+/// than this for it.
+pub const MAX_OPEN_TIME: Duration = Duration::from_secs(1);
 
 /// The number of an early acknowledgment. A node counts from 1; the default precedes all writes, and is always settled.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

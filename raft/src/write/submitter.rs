@@ -7,12 +7,12 @@ use prefixd_index::command::Command;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Pauses between the attempts to submit a command.
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
+/// Pauses between the attempts of a write to reach the leader or a quorum.
+pub(super) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 
 /// A node's access to the leader, which may be the node itself. The simulation has its own implementation.
 pub(crate) trait CommandSubmitter: Runtime {
-    /// Makes one attempt to commit a command of about `bytes` bytes. If no leader is known, waits briefly for one.
+    /// Makes one attempt to commit a command of about `bytes` bytes.
     fn submit_once(
         &self,
         command: Command,

@@ -5,11 +5,8 @@
 use crate::runtime::Runtime;
 use crate::state::cluster_clock::ClusterTimeSource;
 use crate::state::published::Published;
-use std::time::Duration;
+use crate::write::submitter::BACKOFF;
 use tokio::sync::Mutex;
-
-/// Pause before the clocks are read again.
-const CLOCK_PAUSE: Duration = Duration::from_millis(100);
 
 /// Clocks that the timestamps are computed from.
 pub(crate) trait Clocks: Runtime {
@@ -55,6 +52,7 @@ impl Timestamps {
 impl LeaderTerm {
     /// Steps the clock forward to the median of the voters, once in a term.
     async fn catch_up(&mut self, node: &impl Clocks) {
+        let mut backoff = BACKOFF;
         while self.time_source.wants_median() && node.term() == self.term {
             if let Some(median_us) = node.median_wall_clock().await {
                 self.time_source.set_median(median_us, node.published().mono_us());
@@ -66,7 +64,7 @@ impl LeaderTerm {
                 return;
             }
             // A new cluster must not start at the Unix epoch. Waiting costs nothing: a commit needs a quorum too.
-            node.sleep(CLOCK_PAUSE).await;
+            node.sleep(backoff.pause(node.random_fraction())).await;
         }
     }
 }

@@ -12,15 +12,12 @@ use prefixd_index::LookupScratch;
 use prefixd_index::delta::{Delta, EventKind};
 use prefixd_net::tls::remote_addr;
 use prefixd_proto::{ACK_AFTER_COMMIT, ACK_HEADER};
-use prefixd_raft::{DefaultAck, EarlyAck};
+use prefixd_raft::{DefaultAck, EarlyAck, MAX_OPEN_TIME};
 use std::net::SocketAddr;
-use std::time::Duration;
 use tonic::{Request, Status};
 
 /// Blocks of the largest report that is acknowledged early. A larger one is worth a commit of its own.
 const MAX_EARLY_BLOCKS: usize = 512;
-/// Longest wait of a lookup for the writes of its connection.
-const MAX_LOOKUP_WAIT: Duration = Duration::from_secs(1);
 /// Once [`LatestAcks`] is larger than this, the connections whose writes are settled are removed.
 const PRUNE_ABOVE_CONNECTIONS: usize = 1_024;
 
@@ -117,7 +114,7 @@ impl GrpcContext {
 
     /// Waits until the writes up to `ack` are settled. Expires the lookup's timer if that takes too long.
     pub(super) async fn wait_before_lookup(&self, ack: EarlyAck, tenant: &str, timer: &mut LookupTimer) {
-        let mut until = timer.started + MAX_LOOKUP_WAIT;
+        let mut until = timer.started + MAX_OPEN_TIME;
         if let Some(deadline) = timer.deadline(&self.node.view(), tenant) {
             until = until.min(deadline);
         }

@@ -30,9 +30,6 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-/// Time without a leader after which a node assumes that its index is stale.
-const MAX_LEADER_SILENCE: Duration = Duration::from_secs(2);
-
 /// The `period` in the reports of a producer that doesn't use eviction periods, and in the responses to them.
 const NO_PERIOD: u64 = 0;
 
@@ -110,6 +107,8 @@ pub struct EngineReporting {
     /// Answers FindAncestors.
     pub ancestors: Arc<AncestorSearch>,
     pub(crate) metrics: Arc<Metrics>,
+    /// Time without a leader after which this node assumes that its index is stale.
+    pub(crate) max_leader_silence: Duration,
     /// Cancelled when the node accepts no more reports.
     pub(crate) stopping: CancellationToken,
 }
@@ -229,7 +228,7 @@ impl EngineReporting {
     /// True if the sidecar must send a report, whose delta is logged even if it is empty. A node without a leader
     /// always asks for one, so that the write fails and the sidecar moves to another node.
     fn needs_report(&self, id: &ReplicaId, epoch: u64) -> bool {
-        self.health.sample().leader_silence() > MAX_LEADER_SILENCE
+        self.health.sample().leader_silence() > self.max_leader_silence
             || self.epoch_in_this_cluster(id).is_none()
             || self.node.view().needs_report(id, epoch)
     }
@@ -249,7 +248,7 @@ impl EngineReporting {
     /// True if this node has caught up with the log, can write to its disk, and has recently heard from a leader.
     pub fn can_accept_reports(&self) -> bool {
         let sample = self.health.sample();
-        sample.ready_for.is_some() && !sample.is_read_only && sample.leader_silence() <= MAX_LEADER_SILENCE
+        sample.ready_for.is_some() && !sample.is_read_only && sample.leader_silence() <= self.max_leader_silence
     }
 
     fn check_not_stopping(&self) -> Result<(), Status> {

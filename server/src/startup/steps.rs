@@ -120,6 +120,7 @@ impl<'a> Startup<'a> {
             ancestors: AncestorSearch::start(node.clone(), Arc::clone(&index_live.recent_lookups)),
             index_live,
             metrics: Arc::clone(&self.metrics),
+            max_leader_silence: self.config.settings.election_max,
             stopping: self.lifecycle.ingest_ended.clone(),
         });
         Ok(IndexService { node, health, credentials: Arc::clone(&self.credentials), tokenizers, reporting })

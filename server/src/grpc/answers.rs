@@ -1,15 +1,15 @@
-//! Encodes large answers, and charges them to the [byte budget](super::call_bytes) until they are sent.
+//! Encodes large answers, and charges them to the [byte budget](super::budget) until they are sent.
 //!
 //! tonic can't tell when a message has been sent. A handler therefore returns an empty message with an
 //! [`EncodedAnswer`] as an extension, and [`super::load_shedding`] replaces the body. All callers of GetCacheState
 //! share one answer while the index doesn't change.
 
 use crate::grpc::GrpcContext;
-use crate::grpc::call_bytes::UnevictableBytes;
 use crate::grpc::caller::Caller;
 use crate::grpc::request_body::PREFIX_BYTES;
 use http_body_util::{BodyExt, Full};
 use parking_lot::Mutex;
+use prefixd_net::caller_usage::Charge;
 use prefixd_proto::inferencecache::GetCacheStateRequest;
 use prefixd_proto::lookups;
 use prost::Message;
@@ -32,7 +32,7 @@ pub(super) struct EncodedAnswer(Arc<ChargedAnswer>);
 /// An encoded message with its gRPC prefix.
 struct ChargedAnswer {
     frame: Vec<u8>,
-    _held: UnevictableBytes,
+    _held: Charge<Caller>,
 }
 
 impl AsRef<[u8]> for EncodedAnswer {
@@ -101,7 +101,7 @@ impl GrpcContext {
     /// # Errors
     /// RESOURCE_EXHAUSTED if the caller already holds too much.
     pub(super) fn encode_answer(&self, message: &impl Message, caller: Caller) -> Result<EncodedAnswer, Status> {
-        let held = UnevictableBytes::new(self.byte_budget.clone(), caller, message.encoded_len())?;
+        let held = self.budget.charge_message(caller, message.encoded_len())?;
         Ok(EncodedAnswer(Arc::new(ChargedAnswer { frame: encode(message), _held: held })))
     }
 

@@ -7,6 +7,7 @@ use crate::metrics::results::CallResult;
 use crate::traces::spans;
 use prefixd_net::tls::remote_addr;
 use prefixd_proto::DRY_RUN_HEADER;
+use std::error::Error;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tonic::body::Body;
@@ -40,15 +41,12 @@ impl CallRecord {
         Self { context, token: CallerToken::ANONYMOUS, span, method, address, is_dry_run, code, result: code.into() }
     }
 
-    /// Ends the call with the status of its response. A [`CallResult`] in the response's extensions takes precedence.
+    /// Ends the call with the status of its response. A [stated result](stated_result) takes precedence.
     pub(super) fn finish(mut self, response: Response<Body>) -> Response<Body> {
         // A call that fails before its first message has its status in the headers. Any other counts as OK.
         let status = response.headers().get(Status::GRPC_STATUS);
         self.code = status.map_or(Code::Ok, |status| Code::from_bytes(status.as_bytes()));
-        if self.code == Code::Internal && lacks_request(&response) {
-            self.code = Code::Cancelled;
-        }
-        self.result = response.extensions().get::<CallResult>().copied().unwrap_or(self.code.into());
+        self.result = stated_result(&response).unwrap_or(self.code.into());
         response
     }
 
@@ -69,10 +67,22 @@ impl CallRecord {
     }
 }
 
-/// True for tonic's answer to a call that was cancelled before its message arrived. Only the text distinguishes it
-/// from other INTERNAL errors.
-fn lacks_request(response: &Response<Body>) -> bool {
-    Status::from_header_map(response.headers()).is_some_and(|status| status.message().starts_with("Missing request"))
+/// The source of a status whose code isn't the result for the metrics.
+#[derive(Debug, thiserror::Error)]
+#[error("counted as {0:?}")]
+struct CountedAs(CallResult);
+
+/// Returns a status that the metrics count as `result`.
+pub(super) fn counted_as(result: CallResult, mut status: Status) -> Status {
+    status.set_source(Arc::new(CountedAs(result)));
+    status
+}
+
+/// Returns the result in the extensions of a response, or the result that its status is [counted as](counted_as).
+fn stated_result(response: &Response<Body>) -> Option<CallResult> {
+    let Some(status) = response.extensions().get::<Status>() else { return response.extensions().get().copied() };
+    let mut sources = std::iter::successors(status.source(), |&error| error.source());
+    sources.find_map(|error| error.downcast_ref::<CountedAs>()).map(|counted| counted.0)
 }
 
 impl Drop for CallRecord {

@@ -200,7 +200,7 @@ impl EventStream {
     /// Sends the pages of a listing, once the limit on concurrent listings allows it.
     async fn send_pages(&mut self) -> Result<Delivery, Status> {
         let context = Arc::clone(&self.context);
-        let _slot = context.listing_slots.acquire(self.caller).await;
+        let _slot = context.budget.listings.acquire(self.caller).await;
         self.cursor = Cursor::after(context.node.applied_index());
         let tenant = self.request.tenant_id.clone();
         let model = self.request.model_id.clone();

@@ -1,18 +1,16 @@
-//! Layer that checks the tenant token, and limits concurrent calls, their duration and their bytes. Calls without a
-//! valid token are refused before their body is read. So are calls above a limit, which are *shed* instead of queued.
-//! LookupRoute fails open: a lookup that is shed or too slow gets a normal response with reason TIMEOUT. Health and
-//! reflection calls need no token, and are charged to their connection.
+//! Layer that checks the tenant token, charges each call to the [budget](super::budget), and limits its duration. Calls
+//! without a valid token are refused before their body is read. So are calls above a limit, which are *shed* instead of
+//! queued. LookupRoute fails open: a lookup that is shed or too slow gets a normal response with reason TIMEOUT. Health
+//! and reflection calls need no token, and are charged to their connection.
 
 use crate::auth::CallerToken;
 use crate::grpc::GrpcContext;
 use crate::grpc::answers::{self, EncodedAnswer};
-use crate::grpc::call_bytes::RequestBytes;
+use crate::grpc::budget::SlotGuard;
 use crate::grpc::call_record::CallRecord;
-use crate::grpc::call_slots::SlotGuard;
 use crate::grpc::caller::Caller;
 use crate::grpc::deadline::HeadersArrived;
 use crate::grpc::drain::Generation;
-use crate::grpc::ingest_streams::IngestStreamGuard;
 use crate::grpc::method::Method;
 use crate::grpc::request_body::{CountedBody, read_ahead};
 use crate::grpc::response_body::ChargedBody;
@@ -20,6 +18,7 @@ use crate::metrics::connections::CallKind;
 use crate::metrics::results::CallResult;
 use futures::future::BoxFuture;
 use opentelemetry::context::FutureExt;
+use prefixd_net::caller_usage::Charge;
 use prefixd_net::tls::ConnectionSlot;
 use std::convert::Infallible;
 use std::future::ready;
@@ -49,7 +48,7 @@ struct Admission {
     caller: Caller,
     slot: SlotGuard,
     /// Set for ReportCacheState.
-    ingest_stream: Option<IngestStreamGuard>,
+    ingest_stream: Option<Charge<Caller>>,
 }
 
 impl<S> Service<Request<Body>> for LoadShedding<S>
@@ -94,20 +93,18 @@ where
     /// Passes a call to the service, and limits its duration.
     fn call_admitted(&mut self, request: Request<Body>, admission: Admission, record: CallRecord) -> ResponseFuture {
         self.context.detect_stub(request.headers());
-        let request = self.prepare_request(request, &admission);
+        let Admission { method, caller, slot, ingest_stream } = admission;
+        let request = self.prepare_request(request, method);
+        let request = request.map(|body| CountedBody::new(body, self.context.clone(), method, caller, ingest_stream));
         let handler = self.inner.call(request);
         let span = record.span.clone();
-        let Admission { method, slot, ingest_stream, .. } = admission;
         // An `async fn` would store `handler` twice, and enlarge the future of every call.
         let call: ResponseFuture = Box::pin(async move {
             let context = &record.context;
-            let response = match ingest_stream {
-                // An ingest stream has no time limit. The node ends it when it is idle or replaced.
-                Some(guard) => tokio::select! {
-                    response = handler => response?,
-                    response = guard.ended_by_node() => response,
-                },
-                None => match tokio::time::timeout(context.limits.call_timeout, handler).await {
+            let response = match method {
+                // An ingest stream has no time limit. Its body fails when it is idle or evicted.
+                Method::ReportCacheState => handler.await?,
+                _ => match tokio::time::timeout(context.limits.call_timeout, handler).await {
                     Ok(response) => context.complete_response(method.kind(), response?),
                     Err(_elapsed) => context.timeout_response(method.kind()),
                 },
@@ -120,20 +117,18 @@ where
         }
     }
 
-    /// Adds the extensions that the handlers read, and charges the body to the byte budget.
-    fn prepare_request(&self, mut request: Request<Body>, admission: &Admission) -> Request<CountedBody> {
-        if admission.method == Method::Reflection {
+    /// Adds the extensions that the handlers read.
+    fn prepare_request(&self, mut request: Request<Body>, method: Method) -> Request<Body> {
+        if method == Method::Reflection {
             request = request.map(read_ahead);
         }
-        if matches!(admission.method, Method::ReportCacheState | Method::PublishEvent) {
+        if matches!(method, Method::ReportCacheState | Method::PublishEvent) {
             request.extensions_mut().insert(self.generation);
         }
         if request.headers().contains_key("grpc-timeout") {
             request.extensions_mut().insert(HeadersArrived(Instant::now()));
         }
-        let charge = RequestBytes::new(self.context.byte_budget.clone(), admission.caller);
-        let stream = admission.ingest_stream.as_ref().map(|guard| guard.stream.clone());
-        request.map(|body| CountedBody::new(body, charge, stream))
+        request
     }
 }
 
@@ -156,9 +151,9 @@ impl GrpcContext {
 
     /// Reserves the resources of a call. Returns `None` if a limit is reached.
     fn admit(&self, method: Method, caller: Caller) -> Option<Admission> {
-        let slot = self.call_slots.take(method, caller)?;
+        let slot = self.budget.take_slots(method, caller)?;
         let ingest_stream = match method {
-            Method::ReportCacheState => Some(self.ingest_streams.open(caller)?),
+            Method::ReportCacheState => Some(self.budget.ingest_streams.charge(caller, 1)?),
             _ => None,
         };
         Some(Admission { method, caller, slot, ingest_stream })
@@ -172,7 +167,7 @@ impl GrpcContext {
         }
     }
 
-    /// Turns the error of a lookup that exceeds the [byte budget](super::call_bytes) into a TIMEOUT answer.
+    /// Turns the error of a lookup that exceeds the [byte budget](super::budget) into a TIMEOUT answer.
     fn fail_open(&self, kind: CallKind, response: Response<Body>) -> Response<Body> {
         if kind == CallKind::Lookup
             && let Some(status) = Status::from_header_map(response.headers())
@@ -196,8 +191,9 @@ impl GrpcContext {
         self.metrics.connections.count_shed(kind);
         // A TIMEOUT answer has a body, which takes memory until the caller reads it, so it needs a slot too.
         if kind == CallKind::Lookup
-            && let Some(slot) = self.call_slots.take_for_refusal(caller)
+            && let Some(charge) = self.budget.refusals.charge(caller, 1)
         {
+            let slot = SlotGuard::Charged { _charge: charge };
             return self.lookup_timeout_response().map(|body| ChargedBody::wrap(body, slot));
         }
         Status::resource_exhausted("too many concurrent calls on this node; try another node").into_http()

@@ -3,7 +3,7 @@
 //!
 //! A [`Gate`] is a condition for PREFIX_MATCH. It *refuses* a lookup that doesn't meet it.
 
-use crate::grpc::call_bytes::{UNCHARGED_BYTES, UnevictableBytes};
+use crate::grpc::budget::UNCHARGED_BYTES;
 use crate::grpc::caller::Caller;
 use crate::grpc::deadline::{self, LookupTimer};
 use crate::grpc::{CLUSTER_HEADER, GrpcContext};
@@ -48,7 +48,7 @@ impl GrpcContext {
     ///
     /// # Errors
     /// INVALID_ARGUMENT for an invalid message; RESOURCE_EXHAUSTED if the caller has used up its share of the
-    /// [byte budget](super::call_bytes).
+    /// [byte budget](super::budget).
     pub(super) async fn decode_lookup<'a, L: Lookup<'a>>(
         &self,
         request: &'a Request<EncodedLookup>,
@@ -57,9 +57,8 @@ impl GrpcContext {
         let mut decoder = LookupDecoder::new(encoded);
         if encoded.len() > UNCHARGED_BYTES {
             let caller = Caller::of(request.extensions());
-            let _charge = UnevictableBytes::new(self.byte_budget.clone(), caller, encoded.len())?;
-            // Can't fail: the semaphore is never closed.
-            let _permit = self.long_lookup_permits.acquire().await;
+            let _charge = self.budget.charge_message(caller, encoded.len())?;
+            let _permit = self.budget.long_lookups.acquire(caller).await;
             while decoder.decode_part().map_err(decode_failed)? {
                 tokio::task::yield_now().await;
             }

@@ -7,9 +7,8 @@
 mod ack_warning;
 pub mod ancestors;
 mod answers;
-mod call_bytes;
+mod budget;
 mod call_record;
-mod call_slots;
 mod caller;
 mod deadline;
 mod drain;
@@ -18,9 +17,7 @@ pub mod engine_reports;
 mod event_stream;
 mod health;
 mod ingest;
-mod ingest_streams;
 mod lfu_access_counts;
-mod listing_slots;
 mod load_shedding;
 mod lookup;
 mod method;
@@ -41,15 +38,12 @@ use crate::health::HealthSampler;
 use crate::metrics::Metrics;
 use crate::metrics::samples::MetricSamples;
 use answers::SharedAnswers;
-use call_bytes::ByteBudget;
-use call_slots::CallSlots;
+use budget::CallBudget;
 use drain::{Drains, Generation};
 use early_acks::LatestAcks;
 use engine_reports::EngineReporting;
 use futures::{StreamExt, TryStreamExt};
-use ingest_streams::IngestStreams;
 use lfu_access_counts::AccessCounts;
-use listing_slots::ListingSlots;
 use prefixd_index::RankConfig;
 use prefixd_net::listener::Listener;
 use prefixd_net::port_runtime::PortRuntime;
@@ -63,8 +57,7 @@ use prometheus_client::registry::Registry;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use streams::ResponseStreams;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -83,9 +76,6 @@ pub const MAX_ANONYMOUS_MESSAGE_BYTES: usize = 1 << 10;
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// HTTP/2 flow-control window of a connection: the maximum of unread bytes that the node buffers.
 const CONNECTION_WINDOW_BYTES: u32 = 2 << 20;
-
-/// Maximum number of long lookup messages that are decoded concurrently.
-const MAX_LONG_LOOKUPS: usize = 4;
 
 /// Response header of GetCacheState with the addresses of all ports of the node.
 pub const ADDRESSES_HEADER: &str = "x-prefixd-addresses";
@@ -107,21 +97,13 @@ pub struct GrpcContext {
     metrics: Arc<Metrics>,
     tenants: Arc<TenantTokens>,
     access_counts: AccessCounts,
-    byte_budget: Arc<ByteBudget>,
-    call_slots: CallSlots,
+    budget: CallBudget,
     shared_answers: SharedAnswers,
     drains: Drains,
     /// True if a *stub*, a client that uses a library of the gRPC project, has called since the last [`rebalance`].
     has_stubs: AtomicBool,
     default_ack: DefaultAck,
     latest_acks: LatestAcks,
-    /// Enforces [`MAX_LONG_LOOKUPS`].
-    long_lookup_permits: Semaphore,
-    /// The streams of reports from producers.
-    ingest_streams: Arc<IngestStreams>,
-    /// The streams of events and metrics to clients.
-    response_streams: ResponseStreams,
-    listing_slots: ListingSlots,
     samples: MetricSamples,
     /// Value of [`ADDRESSES_HEADER`].
     addresses: String,
@@ -155,21 +137,12 @@ impl GrpcContext {
         let metrics = Arc::clone(&reporting.metrics);
         let settings = &config.settings;
         Arc::new(Self {
-            byte_budget: ByteBudget::new(config.max_call_bytes(), metrics.clone()),
-            call_slots: CallSlots::new(config.limits.max_concurrent_calls),
+            budget: CallBudget::new(&config.limits, config.max_call_bytes(), metrics.clone()),
             shared_answers: SharedAnswers::default(),
             drains: Drains::default(),
             has_stubs: AtomicBool::default(),
             default_ack: settings.default_ack,
             latest_acks: LatestAcks::new(),
-            long_lookup_permits: Semaphore::new(MAX_LONG_LOOKUPS),
-            ingest_streams: IngestStreams::new(
-                config.limits.max_ingest_streams,
-                config.limits.ingest_idle_timeout,
-                metrics.clone(),
-            ),
-            response_streams: ResponseStreams::default(),
-            listing_slots: ListingSlots::default(),
             samples: MetricSamples::new(registry),
             addresses,
             node: reporting.node.clone(),

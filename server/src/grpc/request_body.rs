@@ -1,19 +1,25 @@
-//! Request body that counts the bytes of the message that is being received, and tells an ingest stream when its client
-//! is idle.
+//! Request body that charges the message that is being received to the [budget](super::budget). The body fails, which
+//! ends its call, if a charge is refused or evicted, or if an ingest stream is idle.
 
-use crate::grpc::call_bytes::RequestBytes;
-use crate::grpc::ingest_streams::IngestStream;
+use crate::grpc::GrpcContext;
+use crate::grpc::budget::UNCHARGED_BYTES;
+use crate::grpc::call_record::counted_as;
+use crate::grpc::caller::Caller;
+use crate::grpc::method::Method;
+use crate::metrics::results::CallResult;
 use flate2::write::GzDecoder;
 use http_body_util::{BodyExt, Limited, StreamBody};
 use hyper::body::{Body as HttpBody, Bytes, Frame, SizeHint};
+use prefixd_net::caller_usage::Charge;
 use std::io::{self, Write};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use tokio::sync::mpsc;
+use tokio::time::{Sleep, sleep};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
 use tonic::body::Body;
+use tonic::{Code, Status};
 
 /// Bytes before each gRPC message: a flag and the length of the message.
 pub(super) const PREFIX_BYTES: usize = 5;
@@ -55,15 +61,78 @@ async fn copy_frames(body: &mut Limited<Body>, copies: &mpsc::Sender<Result<Fram
 /// the body ends.
 pub(super) struct CountedBody {
     inner: Body,
-    charge: RequestBytes,
+    grpc: Arc<GrpcContext>,
+    caller: Caller,
     sizes: MessageSizes,
-    stream: Option<Arc<IngestStream>>,
+    /// True until the message of a method that takes exactly one has arrived.
+    needs_message: bool,
+    /// Set once a message exceeds [`UNCHARGED_BYTES`].
+    bytes: Option<Charge<Caller>>,
+    /// Set for ReportCacheState.
+    stream: Option<Charge<Caller>>,
+    /// Runs while that stream waits for a complete message.
+    idle_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl CountedBody {
     /// Wraps a body. `stream` is set for ReportCacheState.
-    pub(super) fn new(inner: Body, charge: RequestBytes, stream: Option<Arc<IngestStream>>) -> Self {
-        Self { inner, charge, sizes: MessageSizes::default(), stream }
+    pub(super) fn new(
+        inner: Body,
+        grpc: Arc<GrpcContext>,
+        method: Method,
+        caller: Caller,
+        stream: Option<Charge<Caller>>,
+    ) -> Self {
+        let needs_message = !matches!(method, Method::ReportCacheState | Method::Reflection);
+        let sizes = MessageSizes::default();
+        Self { inner, grpc, caller, sizes, needs_message, bytes: None, stream, idle_timer: None }
+    }
+
+    /// Measures received data, and charges it if its message is the largest so far.
+    fn charge(&mut self, data: &[u8]) -> Result<(), Status> {
+        let covered_bytes = self.sizes.peak_bytes.max(UNCHARGED_BYTES);
+        if self.sizes.add(data) > 0 {
+            self.needs_message = false;
+            self.idle_timer = None;
+            if let Some(stream) = &mut self.stream {
+                stream.renew();
+            }
+        }
+        if self.sizes.peak_bytes > covered_bytes {
+            let charge = match self.bytes.take() {
+                Some(charge) => charge.resize(self.sizes.peak_bytes),
+                None => self.grpc.budget.request_bytes.charge(self.caller, self.sizes.peak_bytes),
+            };
+            self.bytes = Some(charge.ok_or_else(|| self.grpc.budget.reject_message())?);
+        }
+        Ok(())
+    }
+
+    /// Fails if a charge was evicted. A later eviction wakes the task.
+    fn check_eviction(&mut self, context: &mut Context<'_>) -> Result<(), Status> {
+        if self.bytes.as_mut().is_some_and(|charge| charge.poll_evicted(context).is_ready()) {
+            return Err(self.grpc.budget.reject_message());
+        }
+        if self.stream.as_mut().is_some_and(|charge| charge.poll_evicted(context).is_ready()) {
+            self.grpc.metrics.connections.count_replaced_ingest_stream();
+            return Err(Status::resource_exhausted(
+                "this node has reached its limit of streams, and most streams are yours: this stream was closed to \
+                 admit another caller",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Fails if the stream has waited too long for a complete message. A later timeout wakes the task.
+    fn check_idle_time(&mut self, context: &mut Context<'_>) -> Result<(), Status> {
+        let timer = self.idle_timer.get_or_insert_with(|| Box::pin(sleep(self.grpc.limits.ingest_idle_timeout)));
+        if timer.as_mut().poll(context).is_pending() {
+            return Ok(());
+        }
+        self.grpc.metrics.connections.count_idle_ingest_stream();
+        let status = Status::unavailable("timed out waiting for a complete message; open a new stream to send more");
+        // No report has failed.
+        Err(counted_as(CallResult::Ok, status))
     }
 }
 
@@ -72,34 +141,24 @@ impl HttpBody for CountedBody {
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let this = &mut *self;
-        let Poll::Ready(frame) = Pin::new(&mut this.inner).poll_frame(context) else {
-            if let Some(stream) = &this.stream {
-                stream.mark_idle();
+        self.check_eviction(context)?;
+        let polled = Pin::new(&mut self.inner).poll_frame(context);
+        match &polled {
+            Poll::Pending if self.stream.is_some() => self.check_idle_time(context)?,
+            Poll::Ready(Some(Ok(frame))) => {
+                if let Some(data) = frame.data_ref() {
+                    self.charge(data)?;
+                }
             }
-            // A full byte budget may evict a waiting request, which fails its call.
-            let status = ready!(this.charge.poll_evicted(context));
-            return Poll::Ready(Some(Err(status)));
-        };
-        let ends_message_or_body = match &frame {
-            Some(Ok(frame)) => match frame.data_ref() {
-                Some(data) => this.sizes.add(data) > 0,
-                // Trailers end the body.
-                None => true,
-            },
-            Some(Err(_)) | None => true,
-        };
-        if ends_message_or_body && let Some(stream) = &this.stream {
-            stream.mark_busy();
+            Poll::Ready(Some(Err(status))) if status.code() != Code::Cancelled => {}
+            // The caller has given up. tonic would return the same code, which would count as a fault of the node.
+            Poll::Ready(_) if self.needs_message => {
+                let status = Status::internal("the request ended without a complete message");
+                return Poll::Ready(Some(Err(counted_as(CallResult::Cancelled, status))));
+            }
+            Poll::Ready(_) | Poll::Pending => {}
         }
-        if let Err(status) = this.charge.grow_to(this.sizes.peak_bytes) {
-            return Poll::Ready(Some(Err(status)));
-        }
-        Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream()
+        polled
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -1,6 +1,6 @@
 //! Applies backpressure to a response, and holds the [`SlotGuard`] of its call until all bytes are sent.
 
-use crate::grpc::call_slots::SlotGuard;
+use crate::grpc::budget::SlotGuard;
 use futures::task::AtomicWaker;
 use hyper::body::{Body as HttpBody, Bytes, Frame};
 use prefixd_net::caller_usage::hold_until_sent;

@@ -1,12 +1,10 @@
-//! Limits the number of response streams, and decides when they end. [`super::event_stream`] and
-//! [`super::metric_stream`] produce their messages.
+//! Decides when response streams end. [`super::event_stream`] and [`super::metric_stream`] produce their messages.
 
 use crate::auth::tenants::Right;
 use crate::grpc::GrpcContext;
 use crate::grpc::caller::Caller;
 use crate::grpc::drain::{drained_status, stopping_status};
-use parking_lot::Mutex;
-use prefixd_net::caller_usage::CallerUsage;
+use prefixd_net::caller_usage::Charge;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +12,6 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// Maximum number of event streams and metric streams of a node, together.
-const MAX_STREAMS: usize = 1_024;
-/// Maximum number of streams of one caller, which leaves streams for other callers.
-const MAX_STREAMS_PER_CALLER: usize = 256;
 /// Maximum number of messages that are queued for one client.
 pub(super) const QUEUE_LENGTH: usize = 64;
 /// Time between two checks of a stream's token.
@@ -28,40 +22,18 @@ const FINAL_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Stream of responses.
 pub(super) type Responses<T> = ReceiverStream<Result<T, Status>>;
 
-/// Open streams by caller.
-#[derive(Default)]
-pub(super) struct ResponseStreams(Mutex<CallerUsage<Caller>>);
-
 /// Counts a stream as open until dropped.
 pub(super) struct OpenStream {
     context: Arc<GrpcContext>,
     caller: Caller,
+    _charge: Charge<Caller>,
 }
 
 impl OpenStream {
     /// Fails with RESOURCE_EXHAUSTED if the node or the caller has too many streams.
     pub(super) fn new(context: &Arc<GrpcContext>, caller: Caller) -> Result<Self, Status> {
-        let mut open = context.response_streams.0.lock();
-        if open.total() >= MAX_STREAMS {
-            return Err(Status::resource_exhausted(format!(
-                "this node has {MAX_STREAMS} open streams; use another node"
-            )));
-        }
-        if open.held_by(&caller) >= MAX_STREAMS_PER_CALLER {
-            return Err(Status::resource_exhausted(format!(
-                "you have {MAX_STREAMS_PER_CALLER} open streams on this node"
-            )));
-        }
-        open.add(&caller, 1);
-        context.metrics.connections.begin_response_stream();
-        Ok(Self { context: Arc::clone(context), caller })
-    }
-}
-
-impl Drop for OpenStream {
-    fn drop(&mut self) {
-        self.context.response_streams.0.lock().remove(&self.caller, 1);
-        self.context.metrics.connections.end_response_stream();
+        let charge = context.budget.charge_response_stream(caller)?;
+        Ok(Self { context: Arc::clone(context), caller, _charge: charge })
     }
 }
 

@@ -20,7 +20,7 @@ use axum::{Extension, Router};
 use bytes::Bytes;
 use loaded::LoadedNode;
 use overview::Overviews;
-use prefixd_net::caller_usage::{Budget, hold_until_sent};
+use prefixd_net::caller_usage::{Budget, Share, hold_until_sent};
 use prefixd_net::single_flight::SingleFlight;
 use prefixd_net::tls::ConnectionSlot;
 use prometheus_client::encoding::{prometheus_text, text};
@@ -100,7 +100,12 @@ pub fn health_and_metrics(loaded: Arc<OnceLock<LoadedNode>>) -> Router {
         .route("/health", get(ready))
         .route("/readyz", get(ready))
         .route("/metrics", get(metrics))
-        .with_state(PublicState { loaded, prometheus, openmetrics, unsent_pages: Budget::shared(MAX_UNSENT_BYTES) })
+        .with_state(PublicState {
+            loaded,
+            prometheus,
+            openmetrics,
+            unsent_pages: Budget::new(MAX_UNSENT_BYTES, Share::Half),
+        })
 }
 
 /// Opens a span for each request. Responses with status 503 are normal while a node starts and aren't logged as errors.

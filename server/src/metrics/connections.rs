@@ -4,8 +4,8 @@ use crate::metrics::family::{counter, counters, counters_by, gauge, gauges};
 use prefixd_net::tls::ConnectionLimiter;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use strum::{EnumCount, IntoStaticStr, VariantArray};
 
 /// Kind of a gRPC call, as a label.
@@ -35,11 +35,13 @@ pub struct ConnectionCounters {
     running: ByKind,
     shed: ByKind,
     timed_out: ByKind,
-    call_bytes: AtomicU64,
+    /// Size of the large messages that are being received or sent.
+    pub(crate) call_bytes: Arc<AtomicUsize>,
     call_bytes_rejected: AtomicU64,
     idle_ingest_streams: AtomicU64,
     replaced_ingest_streams: AtomicU64,
-    response_streams: AtomicU64,
+    /// Open streams of StreamCacheEvents and StreamMetrics.
+    pub(crate) response_streams: Arc<AtomicUsize>,
     events_missed: AtomicU64,
     // Each limiter is set when its port is served.
     grpc: OnceLock<ConnectionLimiter>,
@@ -79,11 +81,6 @@ impl ConnectionCounters {
         self.timed_out[kind as usize].fetch_add(1, Relaxed);
     }
 
-    /// Sets the size of the large messages that are being received or sent.
-    pub fn set_call_bytes(&self, bytes: usize) {
-        self.call_bytes.store(bytes as u64, Relaxed);
-    }
-
     /// Counts a message that would have exceeded --max-call-bytes.
     pub fn count_rejected_message(&self) {
         self.call_bytes_rejected.fetch_add(1, Relaxed);
@@ -97,16 +94,6 @@ impl ConnectionCounters {
     /// Counts an ingest stream that was ended to admit another caller.
     pub fn count_replaced_ingest_stream(&self) {
         self.replaced_ingest_streams.fetch_add(1, Relaxed);
-    }
-
-    /// Counts a stream of StreamCacheEvents or StreamMetrics as open.
-    pub fn begin_response_stream(&self) {
-        self.response_streams.fetch_add(1, Relaxed);
-    }
-
-    /// Counts an open response stream as ended.
-    pub fn end_response_stream(&self) {
-        self.response_streams.fetch_sub(1, Relaxed);
     }
 
     /// Counts a notice to a reader of StreamCacheEvents that it has missed events.

@@ -116,6 +116,7 @@ async fn ends_ingest_streams_without_a_whole_message() {
         assert_eq!(code(head(call.response).await.headers()), Some(Code::Unavailable));
     }
     assert_eq!(server.metric("prefixd_grpc_streams_ended_total{reason=\"idle\"}").await, Some(2.0));
+    assert_eq!(server.metric(r#"prefixd_grpc_results_total{kind="report",code="OK"}"#).await, Some(2.0));
     wait_until_serving(&server).await;
     server.stop().await;
 }

@@ -8,6 +8,7 @@ use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 type ReadResult = Result<Vec<FileContent>, LoadError>;
@@ -36,7 +37,7 @@ pub struct Reloadable<T> {
     last_read: Mutex<ReadResult>,
     /// Why `current` wasn't built from the last read.
     error: Mutex<Option<LoadError>>,
-    succeeded_reloads: AtomicU64,
+    succeeded_reloads: watch::Sender<u64>,
     failed_reloads: AtomicU64,
 }
 
@@ -60,7 +61,7 @@ impl<T: Send + Sync> Reloadable<T> {
             build,
             current: ArcSwap::from_pointee(value),
             last_read: Mutex::new(Ok(contents)),
-            succeeded_reloads: AtomicU64::new(0),
+            succeeded_reloads: watch::Sender::new(0),
             failed_reloads: AtomicU64::new(0),
         }))
     }
@@ -70,10 +71,15 @@ impl<T: Send + Sync> Reloadable<T> {
         self.current.load_full()
     }
 
+    /// Returns a receiver of the number of times that the value has been replaced.
+    pub fn reloads(&self) -> watch::Receiver<u64> {
+        self.succeeded_reloads.subscribe()
+    }
+
     fn activate(&self, value: T) {
         self.current.store(Arc::new(value));
         *self.error.lock() = None;
-        self.succeeded_reloads.fetch_add(1, Ordering::Relaxed);
+        self.succeeded_reloads.send_modify(|count| *count += 1);
         tracing::info!(files = paths(&self.files.load()), "reloaded changed files");
     }
 }
@@ -155,7 +161,7 @@ impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
         let flag = self.files().first()?.flag;
         Some(ReloadCounts {
             flag,
-            succeeded: self.succeeded_reloads.load(Ordering::Relaxed),
+            succeeded: *self.succeeded_reloads.borrow(),
             failed: self.failed_reloads.load(Ordering::Relaxed),
         })
     }

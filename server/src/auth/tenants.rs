@@ -112,6 +112,19 @@ impl TenantTokens {
         Err(Status::permission_denied(format!("the token may not use this tenant_id for {purpose}")))
     }
 
+    /// Waits until a token no longer allows `tenant`. Returns the error of [`Self::authorize`].
+    pub(crate) async fn revoked(&self, token: CallerToken, tenant: &str, right: Right) -> Status {
+        let Some(keys) = &self.keys else { return std::future::pending().await };
+        let mut reloads = keys.reloads();
+        loop {
+            if let Err(status) = self.authorize(&token, tenant, right) {
+                return status;
+            }
+            // Can't fail: `keys` owns the sender.
+            _ = reloads.changed().await;
+        }
+    }
+
     /// Counts a missing or unknown token, and returns the status for the caller.
     fn reject_token(&self) -> Status {
         self.counts.unauthenticated.fetch_add(1, Ordering::Relaxed);

@@ -7,17 +7,12 @@ use crate::grpc::drain::{drained_status, stopping_status};
 use prefixd_net::caller_usage::Charge;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// Maximum number of messages that are queued for one client.
+/// Maximum number of messages that are queued for one client, including the final status.
 pub(super) const QUEUE_LENGTH: usize = 64;
-/// Time between two checks of a stream's token.
-const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Time limit for queuing the final status.
-const FINAL_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Stream of responses.
 pub(super) type Responses<T> = ReceiverStream<Result<T, Status>>;
@@ -45,6 +40,8 @@ pub(super) async fn serve<T>(
     sender: mpsc::Sender<Result<T, Status>>,
     producer: impl Future<Output = Result<Infallible, Status>>,
 ) {
+    // Reserved first, so that a client with a full queue also receives the status.
+    let Ok(last_message) = sender.reserve().await else { return };
     let context = &open.context;
     let drained = context.drains.stream_end();
     let status = tokio::select! {
@@ -52,20 +49,9 @@ pub(super) async fn serve<T>(
         Err(status) = producer => status,
         () = context.ingest_ended.cancelled() => stopping_status(),
         () = drained.cancelled() => drained_status(),
-        status = token_revoked(&open, &tenant) => status,
+        status = context.tenants.revoked(open.caller.token(), &tenant, Right::Lookup) => status,
     };
-    // A client that has stopped reading doesn't receive the status.
-    _ = sender.send_timeout(Err(status), FINAL_STATUS_TIMEOUT).await;
-}
-
-/// Waits until the caller's token no longer allows `tenant`. Returns the status for the caller.
-async fn token_revoked(open: &OpenStream, tenant: &str) -> Status {
-    loop {
-        tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
-        if let Err(status) = open.context.tenants.authorize(&open.caller.token(), tenant, Right::Lookup) {
-            return status;
-        }
-    }
+    last_message.send(Err(status));
 }
 
 /// Queues a message for the client of a stream. Fails if the client has gone.

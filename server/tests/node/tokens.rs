@@ -151,7 +151,11 @@ async fn checks_the_token_for_every_update_of_a_stream() {
         response.is_ok_and(|response| response.into_inner().reason_code == "PREFIX_MATCH")
     };
     wait_until("the first update is applied", is_applied).await;
+    let request = wire::StreamEventsRequest { tenant_id: "t".into(), model_id: "idle".into(), ..Default::default() };
+    let mut events = client.stream_cache_events(with_token(request, "one")).await.unwrap().into_inner();
     files.write("tenants", "two u\n");
+    let revoked = tokio::time::timeout(TIMEOUT, events.message()).await.unwrap().unwrap_err();
+    assert_eq!(revoked.code(), Code::Unauthenticated);
     let is_rejected = async || {
         let response = server.client().await.lookup_route(with_token(lookup("before"), "one")).await;
         response.is_err_and(|status| status.code() == Code::Unauthenticated)

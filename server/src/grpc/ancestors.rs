@@ -23,8 +23,6 @@ use tokio::task::JoinError;
 use tokio::time::timeout;
 use tonic::codegen::Bytes;
 
-/// Time limit for calling a peer that doesn't answer status polls. After it, the peer is considered down.
-const SILENT_PEER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time for a search on one node, including its wait for other searches.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of blocks that are compared for one orphan. Only very repetitive prompts need more, and the
@@ -64,12 +62,22 @@ pub struct AncestorSearch {
     extension: OnceLock<Weak<dyn Extension>>,
     /// Held during a search, so that searches take at most one core.
     search_lock: Arc<Mutex<()>>,
+    /// Time limit for calling a peer that doesn't answer status polls. After it, the search continues without the peer.
+    silent_peer_timeout: Duration,
 }
 
 impl AncestorSearch {
     /// Creates the search, which also answers the calls of peers until it is dropped.
-    pub(crate) fn start(node: Node, lookups: Arc<RecentLookups>) -> Arc<Self> {
-        let search = Arc::new(Self { node, lookups, extension: OnceLock::new(), search_lock: Arc::default() });
+    pub(crate) fn start(node: Node, lookups: Arc<RecentLookups>, election_min: Duration) -> Arc<Self> {
+        // A round trip between nodes stays well below the election timeout.
+        let silent_peer_timeout = election_min / 2;
+        let search = Arc::new(Self {
+            node,
+            lookups,
+            extension: OnceLock::new(),
+            search_lock: Arc::default(),
+            silent_peer_timeout,
+        });
         let weak = Arc::downgrade(&search);
         search.node.add_call_handler(move |message| {
             // This handler declines all other calls.
@@ -115,7 +123,7 @@ impl AncestorSearch {
         let call = IndexCall { find_ancestors: Some(request.clone()) };
         // Only a peer that has answered the status poll has a readiness.
         let is_running = peer.ready.is_some();
-        let limit = if is_running { SEARCH_TIMEOUT } else { SILENT_PEER_TIMEOUT };
+        let limit = if is_running { SEARCH_TIMEOUT } else { self.silent_peer_timeout };
         let mut frames = match timeout(limit, self.node.call(peer.node_id, call.encode_to_vec().into())).await {
             Ok(Ok(frames)) => frames,
             Err(_elapsed) if is_running => return NodeResult::Unfinished,

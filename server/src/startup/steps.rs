@@ -117,7 +117,11 @@ impl<'a> Startup<'a> {
         let reporting = Arc::new(EngineReporting {
             node: node.clone(),
             health: Arc::clone(&health),
-            ancestors: AncestorSearch::start(node.clone(), Arc::clone(&index_live.recent_lookups)),
+            ancestors: AncestorSearch::start(
+                node.clone(),
+                Arc::clone(&index_live.recent_lookups),
+                self.config.settings.election_min,
+            ),
             index_live,
             metrics: Arc::clone(&self.metrics),
             max_leader_silence: self.config.settings.election_max,

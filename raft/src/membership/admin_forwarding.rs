@@ -22,8 +22,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const PROPOSE_TIMEOUTS_PER_CHANGE: u32 = 3;
 /// Longest time that is reserved for the response to reach the caller.
 const MAX_RESPONSE_MARGIN: Duration = Duration::from_millis(500);
-/// Ends the message of a change with an unknown outcome, whose status code is the same as that of a busy leader.
-const UNKNOWN_OUTCOME_ADVICE: &str = "`prefixd ctl member list` shows the result";
 
 /// The leader as seen from this node.
 pub(super) enum Leader {
@@ -60,9 +58,8 @@ struct History {
 impl History {
     /// Records a retryable failure of a forwarded request.
     fn record_forwarding_failure(&mut self, status: &Status) {
-        // `Aborted` is an answer of the leader. With the other codes, the answer may have been lost.
-        self.may_have_taken_effect |=
-            status.code() != Code::Aborted || status.message().ends_with(UNKNOWN_OUTCOME_ADVICE);
+        // Only `Aborted` says that the leader has not begun the change.
+        self.may_have_taken_effect |= status.code() != Code::Aborted;
     }
 
     /// True if an earlier attempt explains the refusal of a removal. A leader answers `NotFound` only from a
@@ -115,7 +112,7 @@ impl MembershipState {
             }
             Err(ChangeError::UnknownOutcome(error)) => {
                 history.may_have_taken_effect = true;
-                Attempt::Retry(Status::aborted(format!("{error}; {UNKNOWN_OUTCOME_ADVICE}")))
+                Attempt::Retry(Status::unknown(format!("{error}; `prefixd ctl member list` shows the result")))
             }
             // This node has just resigned, and the forwarding peer looks for the next leader.
             Err(ChangeError::NotLeader) if origin == Origin::Peer => Attempt::GiveUp(self.not_leader_error()),
@@ -344,7 +341,7 @@ mod tests {
     fn a_missing_member_counts_as_removed_only_after_an_unknown_outcome() {
         for (failure, expected) in [
             (Status::unavailable("no answer"), true),
-            (Status::aborted("not committed in time; `prefixd ctl member list` shows the result"), true),
+            (Status::unknown("not committed in time"), true),
             (Status::aborted("another membership change is in progress; run this again"), false),
         ] {
             let mut history = History::default();

@@ -6,6 +6,7 @@ use futures::{Stream, StreamExt};
 use kube::api::{ApiResource, NotUsed, Object};
 use kube::runtime::watcher;
 use kube::{Api, Client};
+use parking_lot::Mutex;
 use prefixd_proto::finding::{Finding, Severity};
 use prefixd_routing::engines::config::DefinedPools;
 use prefixd_routing::engines::pods::{FoundPods, PodEngine, PodSelector, PodSource, ROLE_LABELS, Selection};
@@ -58,13 +59,13 @@ fn pod_kind() -> ApiResource {
 #[derive(Clone, Default)]
 pub(crate) struct Pods {
     pub(crate) found: Arc<FoundPods>,
-    failures: Failures,
+    failures_by_source: Arc<Mutex<BTreeMap<String, Failures>>>,
 }
 
 impl Pods {
     /// Findings about calls that fail, and about pools without engines.
     pub(crate) fn findings(&self) -> Vec<Finding> {
-        let mut findings = self.failures.findings();
+        let mut findings: Vec<_> = self.failures_by_source.lock().values().flat_map(Failures::findings).collect();
         for (source, engines) in self.found.load().iter() {
             if engines.is_empty() {
                 let problem = format!("{source} has no ready pod");
@@ -134,7 +135,7 @@ impl PodWatches {
             }
             watch.task.abort();
             _ = watch.task.await;
-            self.pods.failures.forget(&source);
+            self.pods.failures_by_source.lock().remove(&source);
             update(&self.pods.found, |all| _ = all.remove(&source));
             self.changed.notify_one();
         }
@@ -155,7 +156,9 @@ impl PodWatches {
     }
 
     fn watch(&self, client: &Client, source: &PodSource) -> Watch {
-        let mut lists = engines(client, source, &self.pods.failures);
+        let failures = Failures::default();
+        let mut lists = engines(client, source, &failures);
+        self.pods.failures_by_source.lock().insert(source.text.clone(), failures);
         let source = source.text.clone();
         let pods = Arc::clone(&self.pods.found);
         let changed = Arc::clone(&self.changed);

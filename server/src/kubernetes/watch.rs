@@ -64,11 +64,6 @@ impl Failures {
         }
     }
 
-    /// Forgets the failures of a resource that is no longer watched: the operations whose names end with `resource`.
-    pub fn forget(&self, resource: &str) {
-        self.0.lock().retain(|operation, _| !operation.ends_with(resource));
-    }
-
     /// Returns one finding for each failure that hasn't expired.
     pub fn findings(&self) -> Vec<Finding> {
         let mut failures = self.0.lock();

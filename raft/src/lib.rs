@@ -50,7 +50,7 @@ pub use node::admin_extension::AdminExtension;
 pub use node::live_channel::{MemberCallError, OtherMembers};
 pub use node::recovery::NodeRecoveryError;
 pub use node::start::StartError;
-pub use node::stop::ReleaseError;
+pub use node::stop::{NODE_STOP_TIMEOUT, ReleaseError};
 pub use node_status::{DiskCondition, Histogram, NodeStatus, Role, WriteMetrics};
 pub use recovery::assessment::{PeerLiveness, RecoveryAssessment};
 pub use recovery::{backup, recover};

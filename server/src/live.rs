@@ -33,8 +33,6 @@ const OUTBOX_BYTES: usize = 4 << 20;
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A starting node updates the cluster time if that differs from the wall clock by more than this.
 const MAX_CLOCK_SKEW: Duration = Duration::from_millis(500);
-/// Time limit for updating the cluster time.
-const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which old lookups expire and samples are evaluated.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -289,11 +287,7 @@ impl Subscription for PeerSubscription {
 async fn sync_clock(node: &Node) {
     let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let is_skewed = wall.abs_diff(Duration::from_micros(node.now_us())) > MAX_CLOCK_SKEW;
-    let has_leader = node.leader_silence() < CLOCK_TIMEOUT;
-    if is_skewed
-        && has_leader
-        && let Err(error) = node.sync_clock(CLOCK_TIMEOUT).await
-    {
+    if is_skewed && let Err(error) = node.sync_clock().await {
         tracing::debug!(%error, "the cluster time will be set by the next log entry");
     }
 }

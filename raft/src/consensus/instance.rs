@@ -23,8 +23,6 @@ const MAX_APPEND_ENTRIES: u64 = 1_024;
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval at which a stop checks whether any task still uses the index.
 const STOP_POLL: Duration = Duration::from_millis(5);
-/// openraft's time limit for the installation of a snapshot.
-const INSTALL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// openraft's handle with this crate's types.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -111,7 +109,6 @@ pub(crate) fn config(timing: &Timing) -> openraft::Config {
         heartbeat_min_interval: Some(millis(timing.heartbeat / 2)),
         election_timeout_min: millis(timing.election_min),
         election_timeout_max: millis(timing.election_max),
-        install_snapshot_timeout: millis(INSTALL_SNAPSHOT_TIMEOUT),
         max_payload_entries: MAX_APPEND_ENTRIES,
         // This crate's own background task triggers snapshots and purges, because it counts bytes as well as entries.
         snapshot_policy: openraft::SnapshotPolicy::Never,

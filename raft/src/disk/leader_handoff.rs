@@ -9,15 +9,11 @@ use futures::StreamExt;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use std::sync::Arc;
-use std::time::Duration;
-
-/// Interval of the attempts.
-const ATTEMPT_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Transfers leadership whenever this node leads and its disk is low, until the node stops.
 pub(crate) async fn run(membership: Arc<MembershipState>) {
     let context = &membership.context;
-    let mut ticker = Ticker::new(ATTEMPT_INTERVAL, &context.stopping);
+    let mut ticker = Ticker::new(context.config.timing.heartbeat, &context.stopping);
     while ticker.tick().await {
         if context.disk_space.is_low()
             && let Some(RunningRaft { me, raft }) = context.running_raft()

@@ -16,8 +16,6 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
-/// Pause between attempts.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// A change takes two proposals, and may first wait for another change.
 const PROPOSE_TIMEOUTS_PER_CHANGE: u32 = 3;
 /// Longest time that is reserved for the response to reach the caller.
@@ -77,7 +75,8 @@ impl MembershipState {
         origin: Origin,
         timeout: Option<Duration>,
     ) -> Result<wire::ChangeResponse, Status> {
-        let deadline = Instant::now() + time_limit(self.context.config.timing.propose_timeout, timeout);
+        let timing = &self.context.config.timing;
+        let deadline = Instant::now() + time_limit(timing.propose_timeout, timeout);
         let mut history = History::default();
         loop {
             let attempt = match self.leader() {
@@ -94,11 +93,11 @@ impl MembershipState {
             if let Some(response) = self.completed_transfer(&request, &history) {
                 return Ok(response);
             }
-            if Instant::now() + RETRY_PAUSE >= deadline || self.context.stopping.is_cancelled() {
+            if Instant::now() + timing.heartbeat >= deadline || self.context.stopping.is_cancelled() {
                 // openraft keeps naming a leader that is gone. The missing leader is then the cause of the failed call.
                 return Err(if self.context.reachable_leader().is_none() { self.no_leader_error() } else { error });
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(timing.heartbeat).await;
         }
     }
 

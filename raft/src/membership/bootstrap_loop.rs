@@ -20,8 +20,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Default time limit of a call to a peer, which may have to sync its disk or commit a membership change.
-pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Pauses between rounds without progress.
 pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 /// Maximum number of consecutive rounds without a pause, while each round makes progress.

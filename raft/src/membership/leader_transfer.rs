@@ -13,10 +13,6 @@ use tokio::time::Instant;
 
 /// Number of voters that a stopping leader tries to transfer leadership to.
 const MAX_SUCCESSORS: usize = 2;
-/// Time for a membership change in progress to end before a stopping leader transfers leadership.
-const CHANGE_WAIT: Duration = Duration::from_secs(1);
-/// Interval at which the successor is polled for its leader.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Leadership didn't move to another node, as far as this node knows.
 #[derive(Debug, thiserror::Error)]
@@ -39,7 +35,8 @@ impl MembershipState {
     pub(crate) async fn resign(&self, me: &PeerIdentity, raft: &Raft) {
         // Wait for a change in progress, which the next leader would finish only at its periodic check. After the
         // timeout, the transfer proceeds without the lock.
-        let _one_at_a_time = tokio::time::timeout(CHANGE_WAIT, self.change_lock.lock()).await;
+        let _one_at_a_time =
+            tokio::time::timeout(self.context.config.timing.election_min, self.change_lock.lock()).await;
         let mut tried = Vec::new();
         while tried.len() < MAX_SUCCESSORS {
             let metrics = raft.metrics().borrow_watched().clone();
@@ -92,7 +89,7 @@ impl MembershipState {
     async fn poll_for_leader(&self, successor: u64, term: u64) -> Result<u64, TransferError> {
         let retry_until = Instant::now() + self.context.config.timing.election_max;
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(self.context.config.timing.heartbeat / 2).await;
             let metrics = self.context.metrics();
             let addr = metrics.and_then(|metrics| self.context.addr_of(&metrics, successor));
             let Some(addr) = addr else { continue };

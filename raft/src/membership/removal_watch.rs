@@ -9,17 +9,14 @@ use crate::membership::state::{MembershipState, Removal};
 use crate::runtime::Ticker;
 use crate::transport::peer_identity::PeerIdentity;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
-
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl MembershipState {
     /// Checks periodically whether this disk is still a member, until the node stops. The first check runs at once, so
     /// that a disk of another cluster never becomes ready.
     pub(crate) async fn watch_for_removal(self: Arc<Self>) {
         let context = &self.context;
-        let mut ticker = Ticker::new(CHECK_INTERVAL, &context.stopping);
+        let mut ticker = Ticker::new(context.config.timing.election_min, &context.stopping);
         while ticker.tick().await {
             let Some(me) = context.raft_identity() else { continue };
             self.check_for_removal(&me);

@@ -2,11 +2,12 @@
 
 use crate::context::Context;
 use crate::membership::bootstrap_decision::NodeIdentity;
-use crate::membership::bootstrap_loop::{Bootstrapper, CALL_TIMEOUT};
+use crate::membership::bootstrap_loop::Bootstrapper;
 use crate::membership::bootstrap_state::BootstrapState;
 use crate::membership::files::IdentityFiles;
 use crate::membership::peer_calls::{PeerCalls, promise_from_wire, promise_to_wire};
 use crate::membership::peers::PromiseAnswer;
+use crate::transport::limits::call_timeout;
 use parking_lot::Mutex;
 use prefixd_proto::node as wire;
 use std::sync::Arc;
@@ -55,7 +56,7 @@ impl MembershipState {
             addr: context.advertise_addr.clone(),
             state: self.bootstrap_state.clone(),
             net: PeerCalls { context: context.clone() },
-            call_timeout: CALL_TIMEOUT,
+            call_timeout: call_timeout(&context.config.timing),
             waiting: context.waiting.clone(),
         }
     }

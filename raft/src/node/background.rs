@@ -28,7 +28,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Interval at which each task checks what is due.
-const TICK: Duration = Duration::from_millis(100);
+pub(super) const TICK: Duration = Duration::from_millis(100);
 /// Interval at which the disk history is stored, unless a member has restarted.
 const DISK_HISTORY_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval at which a lasting finding is logged.

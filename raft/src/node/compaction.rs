@@ -3,13 +3,12 @@
 
 use crate::consensus::instance::Raft;
 use crate::disk::storage::Storage;
+use crate::node::background::TICK;
 use crate::runtime::Ticker;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Interval at which the size of the log is checked.
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum growth of the log between two snapshots, in bytes.
 const SNAPSHOT_LOG_BYTES: u64 = 128 << 20;
 /// Time after which a snapshot is triggered again, because openraft ignores a trigger while it builds a snapshot.
@@ -18,7 +17,7 @@ const SNAPSHOT_RETRY: Duration = Duration::from_secs(30);
 /// Runs until the node stops.
 pub(super) async fn run(storage: Arc<Storage>) {
     let context = &storage.context;
-    let mut ticker = Ticker::new(CHECK_INTERVAL, &context.stopping);
+    let mut ticker = Ticker::new(TICK, &context.stopping);
     let mut schedule = Schedule { start_index: growth_start_index(&storage), bytes_at_snapshot: 0, pending: None };
     while ticker.tick().await {
         let Some(raft) = context.raft() else { continue };

@@ -5,6 +5,7 @@
 //! A *sweep* removes expired and excess entries. An *audit* makes the nodes compare their states.
 
 use crate::membership::raft_metrics::is_newly_elected;
+use crate::node::background::TICK;
 use crate::node::silent_engines::SilenceDetector;
 use crate::node::{Inner, index_cap};
 use crate::runtime::Ticker;
@@ -14,15 +15,10 @@ use crate::write::path::WritePath;
 use prefixd_index::command::{ClusterMeta, Command};
 use prefixd_index::engine::SilentEngine;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
 
-/// Interval at which the task checks what is due.
-const TICK: Duration = Duration::from_millis(100);
 /// Maximum number of sweeps in a row, before other background commands get their turn.
 const MAX_SWEEPS_IN_A_ROW: usize = 64;
-/// Interval of the leader's checks of the membership.
-const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs until the node stops.
 pub(super) async fn run(inner: Arc<Inner>) {
@@ -102,7 +98,7 @@ impl<'a> LeaderTasks<'a> {
             return;
         }
         let membership = &self.node.membership;
-        self.next_membership_check = now + MEMBERSHIP_INTERVAL;
+        self.next_membership_check = now + self.node.context.config.timing.election_max;
         membership.try_finish_joint_change().await;
         membership.try_remove_stale_learners().await;
         membership.record_missing_addresses().await;

@@ -269,13 +269,16 @@ impl Node {
     }
 
     /// Brings [`Node::now_us`] up to date by committing a [`Command::Sweep`]. After a start, the clock continues from
-    /// the last timestamp in the log, however old that is, and jumps forward when the next entry is applied.
+    /// the last timestamp in the log, however old that is, and jumps forward when the next entry is applied. Does
+    /// nothing without recent contact with a leader.
     ///
     /// # Errors
-    /// The sweep isn't applied on this node within `timeout`.
-    pub async fn sync_clock(&self, timeout: Duration) -> Result<(), SubmitError> {
-        let deadline = Instant::now() + timeout;
-        self.inner.write.propose(Command::Sweep, Some(deadline)).await?;
+    /// The sweep isn't applied on this node within the longest election timeout.
+    pub async fn sync_clock(&self) -> Result<(), SubmitError> {
+        let timeout = self.inner.context.config.timing.election_max;
+        if self.leader_silence() < timeout {
+            self.inner.write.propose(Command::Sweep, Some(Instant::now() + timeout)).await?;
+        }
         Ok(())
     }
 

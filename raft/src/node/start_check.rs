@@ -17,10 +17,7 @@ use prefixd_proto::node::PeerStatusResponse;
 use prefixd_storage::LogStore;
 use std::collections::BTreeMap;
 use std::io;
-use std::time::Duration;
 
-/// Interval of the checks while the peers form another cluster.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of bytes that are read from the log at a time.
 const READ_BYTES: usize = 8 << 20;
 
@@ -70,7 +67,7 @@ pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_i
             context.waiting.send_replace(Some(reason.clone()));
             logged_reason = Some(reason);
         }
-        tokio::time::sleep(RETRY_INTERVAL).await;
+        tokio::time::sleep(context.config.timing.election_min).await;
     }
 }
 

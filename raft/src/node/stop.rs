@@ -9,7 +9,7 @@ use tokio::task::JoinError;
 use tokio::time::{Instant, timeout_at};
 
 /// Default time limit of a stop.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+pub const NODE_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which a stopped node checks whether its snapshots are still in use.
 const SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -47,9 +47,9 @@ pub enum ReleaseError {
 }
 
 impl Node {
-    /// Calls [`Node::stop_within`] with ten seconds.
+    /// Calls [`Node::stop_within`] with [`NODE_STOP_TIMEOUT`].
     pub async fn stop(&self) {
-        self.stop_within(STOP_TIMEOUT).await;
+        self.stop_within(NODE_STOP_TIMEOUT).await;
     }
 
     /// Transfers leadership, waits for pending writes, stops Raft, and closes the log. Each of the first three steps

@@ -27,7 +27,7 @@ use extension::{ExtensionSettings, Requirements};
 pub use limits::FixedLimits;
 use policy_file::{PolicyFile, PolicyFileError};
 use prefixd_proto::policy::PolicySource;
-use prefixd_raft::BootstrapMode;
+use prefixd_raft::{BootstrapMode, NODE_STOP_TIMEOUT};
 use raw::{RawSetting, RawSettings};
 pub use settings::{LogFormat, Settings};
 use sources::SettingsFile;
@@ -35,9 +35,6 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 use table::flag_of;
-
-/// The time that the index service may take to stop, and the default of `--stop-timeout`.
-pub const NODE_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A valid configuration.
 #[derive(Clone, Debug)]

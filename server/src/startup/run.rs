@@ -9,7 +9,7 @@
 
 use crate::config::credentials::Credentials;
 use crate::config::paths::{check_data_dir, check_paths};
-use crate::config::{Config, NODE_STOP_TIMEOUT, ServeArgs, memory};
+use crate::config::{Config, ServeArgs, memory};
 use crate::extension::{Extension, UpgradeStatus};
 use crate::health::HealthSampler;
 use crate::http;
@@ -23,7 +23,7 @@ use crate::startup::steps::Startup;
 use anyhow::{anyhow, ensure};
 use arc_swap::ArcSwap;
 use prefixd_net::links::Frames;
-use prefixd_raft::Node;
+use prefixd_raft::{NODE_STOP_TIMEOUT, Node};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
@@ -34,8 +34,6 @@ pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const LONG_WAIT: Duration = Duration::from_secs(2);
 /// Interval at which a stopping node checks whether ingest streams are still open.
 const INGEST_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Maximum time for which a stopping node is unready but keeps its ports open, so that gateways notice the stop.
-const MAX_NOTICE: Duration = Duration::from_secs(2);
 
 /// The shares of `--stop-timeout` for the steps of a stop. At most [`NODE_STOP_TIMEOUT`] is divided up, so a longer
 /// timeout only gives the responses in flight more time.
@@ -52,12 +50,7 @@ struct StopBudget {
 impl StopBudget {
     fn new(stop_timeout: Duration) -> Self {
         let percent = |share: u32| stop_timeout.min(NODE_STOP_TIMEOUT) * share / 100;
-        Self {
-            leadership_transfer: percent(30),
-            notice: percent(20).min(MAX_NOTICE),
-            after_drain: percent(30),
-            writes: percent(10),
-        }
+        Self { leadership_transfer: percent(30), notice: percent(20), after_drain: percent(30), writes: percent(10) }
     }
 }
 

@@ -1,8 +1,9 @@
 //! Tests of errors and implausible answers. The simulation tests whole clusters.
 
 use super::*;
-use crate::config::BootstrapMode;
+use crate::config::{BootstrapMode, Timing};
 use crate::membership::peers::JoinRequest;
+use crate::transport::limits::call_timeout;
 use futures::executor::block_on;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -67,7 +68,7 @@ fn bootstrapper(b: Option<PeerAnswer>, c: Option<PeerAnswer>) -> Bootstrapper<An
         addr: "a:1".into(),
         state: Arc::new(BootstrapState::open(Empty1).unwrap()),
         net: Answering(answers.collect()),
-        call_timeout: CALL_TIMEOUT,
+        call_timeout: call_timeout(&Timing::default()),
         waiting: watch::Sender::default(),
     }
 }

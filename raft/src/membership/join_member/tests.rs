@@ -1,12 +1,12 @@
 //! Tests of finding the leader, with scripted answers.
 
 use super::*;
-use crate::config::BootstrapMode;
+use crate::config::{BootstrapMode, Timing};
 use crate::membership::bootstrap_decision::{DiskState, NodeIdentity};
-use crate::membership::bootstrap_loop::CALL_TIMEOUT;
 use crate::membership::bootstrap_state::{BootstrapState, DiskFailure};
 use crate::membership::peers::{PeerAnswer, PromiseAnswer};
 use crate::membership::promise::Promise;
+use crate::transport::limits::call_timeout;
 use futures::executor::block_on;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -76,7 +76,7 @@ fn bootstrapper(script: &[(&str, Vec<Result<JoinAnswer, AskError>>)]) -> Bootstr
         addr: "c:1".into(),
         state: Arc::new(BootstrapState::open(Member5).unwrap()),
         net: Script { answers: Mutex::new(answers), requested: Mutex::default() },
-        call_timeout: CALL_TIMEOUT,
+        call_timeout: call_timeout(&Timing::default()),
         waiting: watch::Sender::default(),
     }
 }

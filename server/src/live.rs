@@ -8,7 +8,7 @@
 //! An extension adds its own messages to the same streams. `live.proto` defines the messages, and a *frame* is one
 //! encoded message. In an upgrade, the old process (the *predecessor*) sends such a stream to its *successor*.
 
-use crate::health::{HealthSampler, SAMPLE_INTERVAL};
+use crate::health::HealthSampler;
 use crate::lookup_samples::{LookupSamples, Sample};
 use crate::recent_lookups::RecentLookups;
 use bytes::Bytes;
@@ -217,9 +217,7 @@ impl LiveState {
         restored: CancellationToken,
     ) {
         let node = self.index_live.node.clone();
-        while !node.is_ready() {
-            tokio::time::sleep(SAMPLE_INTERVAL).await;
-        }
+        node.ready().await;
         sync_clock(&node).await;
         caught_up.cancel();
         _ = tokio::time::timeout(RESTORE_TIMEOUT, restored.cancelled()).await;

@@ -7,7 +7,6 @@ use crate::config::Timing;
 use crate::consensus::log_store::RaftLog;
 use crate::consensus::peer_link::Network;
 use crate::consensus::state_machine::StateMachine;
-use crate::state::apply_thread::RaftInstanceGuard;
 use crate::transport::peer_identity::PeerIdentity;
 use crate::types::TypeConfig;
 use arc_swap::ArcSwapOption;
@@ -16,13 +15,12 @@ use openraft::error::RaftError;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 
 /// Maximum number of log entries in one AppendEntries request, in addition to the limit in bytes.
 const MAX_APPEND_ENTRIES: u64 = 1_024;
 /// Time limit for each phase of a stop: openraft's shutdown, and then the wait until no task uses the index.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Interval at which a stop checks whether any task still uses the index.
-const STOP_POLL: Duration = Duration::from_millis(5);
 
 /// openraft's handle with this crate's types.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -52,8 +50,8 @@ pub(crate) struct RunningRaft {
 #[derive(Default)]
 pub(crate) struct RaftInstance {
     current: ArcSwapOption<RunningRaft>,
-    /// Cancels the tasks of the latest instance, even if its start has failed.
-    guard: Mutex<RaftInstanceGuard>,
+    /// Stops the tasks of the latest instance, even if its start has failed.
+    stop_signal: Mutex<watch::Sender<bool>>,
 }
 
 impl RaftInstance {
@@ -70,8 +68,7 @@ impl RaftInstance {
         mut machine: StateMachine,
     ) -> Result<Raft, StartRaftError> {
         let me = network.me.clone();
-        machine.state = machine.state.for_new_instance();
-        *self.guard.lock() = machine.state.instance_guard();
+        *self.stop_signal.lock() = machine.state.begin_instance();
         let config = Arc::new(config(timing).validate()?);
         let raft = Raft::new(me.node_id, config, network, log, machine).await.map_err(Box::new)?;
         self.current.store(Some(Arc::new(RunningRaft { me, raft: raft.clone() })));
@@ -88,14 +85,9 @@ impl RaftInstance {
                 tracing::debug!(%error, "Raft had already stopped");
             }
         }
-        let guard = std::mem::take(&mut *self.guard.lock());
-        let released = async {
-            guard.cancel();
-            while !guard.is_released() {
-                tokio::time::sleep(STOP_POLL).await;
-            }
-        };
-        tokio::time::timeout(STOP_TIMEOUT, released).await.map_err(|_| StopTimedOut)
+        let stop_signal = std::mem::take(&mut *self.stop_signal.lock());
+        stop_signal.send_replace(true);
+        tokio::time::timeout(STOP_TIMEOUT, stop_signal.closed()).await.map_err(|_| StopTimedOut)
     }
 }
 

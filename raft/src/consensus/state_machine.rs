@@ -135,7 +135,7 @@ enum Attempt {
 impl StateMachine {
     /// Fails if the Raft instance has stopped.
     fn check_running(&self) -> io::Result<()> {
-        if self.state.instance.is_cancelled() { Err(stopped_error()) } else { Ok(()) }
+        if *self.state.instance_stopped.borrow() { Err(stopped_error()) } else { Ok(()) }
     }
 
     /// Writes the index as it was at `point`, slice by slice. Blocking.
@@ -162,8 +162,11 @@ impl StateMachine {
 
     /// Sleeps, and fails as soon as the Raft instance stops.
     async fn pause(&self, duration: Duration) -> io::Result<()> {
-        let instance = &self.state.instance;
-        instance.run_until_cancelled(tokio::time::sleep(duration)).await.ok_or_else(stopped_error)
+        let mut stopped = self.state.instance_stopped.clone();
+        tokio::select! {
+            Ok(_) = stopped.wait_for(|stopped| *stopped) => Err(stopped_error()),
+            () = tokio::time::sleep(duration) => Ok(()),
+        }
     }
 }
 

@@ -67,7 +67,7 @@ pub(crate) struct Context {
     /// What the node is waiting for before it can start Raft, if anything.
     pub(crate) waiting: watch::Sender<Option<String>>,
     /// Why the node isn't ready, or `None` if it is. Kept up to date by [`crate::health::readiness`].
-    unready_reason: Mutex<Option<String>>,
+    pub(crate) unready_reason: watch::Sender<Option<String>>,
     leader_contact: Mutex<LeaderContact>,
     staleness: Staleness,
     freshest_peer: Mutex<Option<FreshestPeer>>,
@@ -82,7 +82,7 @@ pub(crate) struct Context {
     /// Cancelled when Raft has stopped; the node port then closes.
     pub(crate) stopped: CancellationToken,
     /// The first fatal error. See [`crate::Node::failed`].
-    pub(crate) fatal_error: watch::Sender<Option<FatalError>>,
+    pub(crate) fatal_error: Arc<SetOnce<FatalError>>,
 }
 
 /// Last contact with a leader.
@@ -99,7 +99,7 @@ pub(crate) struct ContextParts {
     pub(crate) advertise_addr: String,
     pub(crate) state: ApplyHandle,
     pub(crate) disk_space: Arc<DiskSpace>,
-    pub(crate) fatal_error: watch::Sender<Option<FatalError>>,
+    pub(crate) fatal_error: Arc<SetOnce<FatalError>>,
 }
 
 impl Context {
@@ -123,7 +123,7 @@ impl Context {
             peers_without_space: Arc::default(),
             wanted_members: Mutex::new(config.members.clone()),
             waiting: watch::Sender::new(Some("starting".into())),
-            unready_reason: Mutex::new(Some("starting".into())),
+            unready_reason: watch::Sender::new(Some("starting".into())),
             leader_contact: Mutex::default(),
             staleness: Staleness::new(Instant::now()),
             freshest_peer: Mutex::default(),
@@ -183,33 +183,22 @@ impl Context {
     }
 
     pub(crate) fn is_ready(&self) -> bool {
-        self.unready_reason.lock().is_none()
+        self.unready_reason.borrow().is_none()
     }
 
     /// Why the node isn't ready; `None` if it is ready.
     pub(crate) fn unready_reason(&self) -> Option<String> {
-        self.unready_reason.lock().clone()
-    }
-
-    /// Sets why the node isn't ready, and returns the previous reason. `None` makes the node ready.
-    pub(crate) fn replace_unready_reason(&self, reason: Option<String>) -> Option<String> {
-        std::mem::replace(&mut *self.unready_reason.lock(), reason)
+        self.unready_reason.borrow().clone()
     }
 
     /// Reports a fatal error to the owner of the node, who waits on [`crate::Node::failed`]. Does nothing if an
     /// error was already reported or the node is stopping.
     pub(crate) fn fail(&self, why: FatalError) {
-        if self.stopping.is_cancelled() {
+        if self.stopping.is_cancelled() || self.fatal_error.initialized() {
             return;
         }
-        self.fatal_error.send_if_modified(|error| {
-            let is_first = error.is_none();
-            if is_first {
-                tracing::error!(why = why.to_string(), "fatal error, this node can't continue to replicate");
-                *error = Some(why);
-            }
-            is_first
-        });
+        tracing::error!(why = why.to_string(), "fatal error, this node can't continue to replicate");
+        _ = self.fatal_error.set(why);
     }
 
     /// Records a message from a leader, and the commit index in it.

@@ -7,7 +7,7 @@ use crate::node_status::Histogram;
 use parking_lot::Mutex;
 use prefixd_storage::{FailureKind, LogFile, LogOptions, StorageFailure};
 use std::sync::Arc;
-use tokio::sync::watch;
+use tokio::sync::SetOnce;
 
 /// Upper bounds of the buckets of the fsync histogram, in seconds.
 const FSYNC_BUCKETS: &[f64] =
@@ -20,7 +20,7 @@ pub(crate) struct LogCallbacks {
     pub(crate) fsync: Arc<Mutex<Histogram>>,
     pub(crate) disk_space: Arc<DiskSpace>,
     /// The node's first fatal error.
-    pub(crate) fatal_error: watch::Sender<Option<FatalError>>,
+    pub(crate) fatal_error: Arc<SetOnce<FatalError>>,
 }
 
 impl LogCallbacks {
@@ -28,7 +28,7 @@ impl LogCallbacks {
         Self {
             fsync: Arc::new(Mutex::new(Histogram::new(FSYNC_BUCKETS))),
             disk_space: Arc::new(DiskSpace::new()),
-            fatal_error: watch::Sender::new(None),
+            fatal_error: Arc::default(),
         }
     }
 
@@ -39,11 +39,7 @@ impl LogCallbacks {
             return;
         }
         tracing::error!(%failure, "the log store failed");
-        self.fatal_error.send_if_modified(|error| {
-            let is_first = error.is_none();
-            error.get_or_insert_with(|| FatalError::Other(failure.to_string()));
-            is_first
-        });
+        _ = self.fatal_error.set(FatalError::Other(failure.to_string()));
     }
 
     /// Options for opening the log with these callbacks.
@@ -77,7 +73,7 @@ mod tests {
             callbacks.options(7, &Limits::default()).on_fatal.into_iter().for_each(|on_fatal| on_fatal(&failure));
             let is_disk_full = kind == FailureKind::DiskFull;
             assert_eq!(callbacks.disk_space.is_reopening(), is_disk_full, "{kind:?}");
-            assert_eq!(callbacks.fatal_error.borrow().is_none(), is_disk_full, "{kind:?}");
+            assert_eq!(callbacks.fatal_error.get().is_none(), is_disk_full, "{kind:?}");
         }
     }
 }

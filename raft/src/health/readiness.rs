@@ -21,7 +21,7 @@ impl Health {
     /// Updates the readiness, and logs a change. Must be called periodically.
     pub(crate) fn update_readiness(&self) {
         let reason = self.determine_unready_reason();
-        let was_ready = self.context.replace_unready_reason(reason.clone()).is_none();
+        let was_ready = self.context.unready_reason.send_replace(reason.clone()).is_none();
         match reason {
             None if !was_ready => tracing::info!("this node is ready"),
             Some(reason) if was_ready => tracing::warn!(reason, "this node is not ready"),

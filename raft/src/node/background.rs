@@ -50,7 +50,6 @@ pub(crate) fn start(inner: &Arc<Inner>) {
         hold_elections(inner.clone()).boxed(),
         log_recovery::run(inner.storage.clone()).boxed(),
         stall_detector::run(inner.storage.clone()).boxed(),
-        stop_raft_without_disk(inner.context.clone()).boxed(),
         watch_raft_and_health(inner.clone()).boxed(),
         log_finding(inner.context.clone(), index_cap::finding).boxed(),
         log_finding(inner.context.clone(), audit::finding).boxed(),
@@ -147,16 +146,9 @@ fn have_same_starts(new: &[PeerDisk], old: &[PeerDisk]) -> bool {
     new.iter().map(start).eq(old.iter().map(start))
 }
 
-/// Stops Raft once the node has given up its disk, including an instance that was still starting at that time.
-async fn stop_raft_without_disk(context: Arc<Context>) {
-    let mut ticker = Ticker::new(TICK, &context.stopping);
-    while ticker.tick().await {
-        if context.disk_space.has_failed()
-            && context.raft().is_some()
-            && let Err(error) = context.raft.stop().await
-        {
-            tracing::warn!(%error, "Raft did not stop cleanly");
-        }
+async fn stop_raft(context: Arc<Context>) {
+    if let Err(error) = context.raft.stop().await {
+        tracing::warn!(%error, "Raft did not stop cleanly");
     }
 }
 
@@ -172,6 +164,7 @@ async fn log_finding(context: Arc<Context>, check: fn(&Context) -> Option<Findin
 }
 
 /// Watches Raft for failures, new addresses, a new leader and a higher feature level, and updates the node's health.
+/// Stops Raft once the node has given up its disk.
 async fn watch_raft_and_health(inner: Arc<Inner>) {
     let context = &inner.context;
     let mut ticker = Ticker::new(TICK, &context.stopping);
@@ -195,12 +188,19 @@ async fn watch_raft_and_health(inner: Arc<Inner>) {
             }
             update_leadership(&inner, &metrics);
             update_feature_level(context, &me);
+            if context.disk_space.has_failed() {
+                // In a task of its own, because the stop may wait for the disk.
+                spawn_essential(context.clone(), stop_raft(context.clone()).boxed());
+            }
         }
+        let is_leader = context.is_leader();
+        inner.leadership.send_if_modified(|was_leader| std::mem::replace(was_leader, is_leader) != is_leader);
         context.update_progress(inner.disk_latency());
         inner.health.outcomes.lock().observe(context.metrics().as_ref());
         inner.health.update_readiness();
         inner.health.update_write_refusal();
     }
+    inner.leadership.send_replace(false);
 }
 
 /// Counts and logs a new leader. Enables the eviction counters only on the leader, so that they can be summed over

@@ -79,6 +79,8 @@ pub(crate) struct Inner {
     pub(crate) restores: Restores,
     pub(crate) storage: Arc<Storage>,
     pub(crate) health: Arc<Health>,
+    /// See [`Node::watch_leadership`].
+    pub(crate) leadership: watch::Sender<bool>,
     /// The names of the lost voters, while a recovery is requested. See [`Node::recovery_requested`].
     pub(crate) recovery_request: watch::Sender<Option<Vec<String>>>,
     /// See [`Node::set_finding_source`].
@@ -328,6 +330,11 @@ impl Node {
         self.inner.context.is_leader()
     }
 
+    /// Watches [`Node::is_leader`], with a delay of up to 100 ms. The value is false once the node has begun to stop.
+    pub fn watch_leadership(&self) -> watch::Receiver<bool> {
+        self.inner.leadership.subscribe()
+    }
+
     /// Returns the digest of the state at a log index, if this node knows it.
     pub fn digest_at(&self, index: u64) -> Option<u128> {
         self.published().digest_at(index)
@@ -341,21 +348,14 @@ impl Node {
     /// Waits for a fatal error. The process must then end, or call
     /// [`Node::mark_disk_failed_after_fatal_error`].
     pub async fn failed(&self) -> FatalError {
-        let mut fatal_error = self.inner.context.fatal_error.subscribe();
-        loop {
-            if let Some(why) = fatal_error.borrow_and_update().clone() {
-                return why;
-            }
-            // Can't fail: this node holds the sender.
-            _ = fatal_error.changed().await;
-        }
+        self.inner.context.fatal_error.wait().await.clone()
     }
 
     /// After a fatal error, marks the disk as failed, which rejects all further writes and stops Raft.
     /// The index can still be read.
     pub fn mark_disk_failed_after_fatal_error(&self) {
         let context = &self.inner.context;
-        if let Some(why) = context.fatal_error.borrow().as_ref() {
+        if let Some(why) = context.fatal_error.get() {
             context.disk_space.set_failed(&why.to_string());
         }
     }
@@ -373,6 +373,12 @@ impl Node {
     /// True if this node has joined a cluster and caught up, so that load balancers should send it requests.
     pub fn is_ready(&self) -> bool {
         self.inner.context.is_ready()
+    }
+
+    /// Waits until [`Node::is_ready`] is true.
+    pub async fn ready(&self) {
+        // Can't fail: this node holds the sender.
+        _ = self.inner.context.unready_reason.subscribe().wait_for(Option::is_none).await;
     }
 
     /// True while this node refuses writes that another node may accept, for example because it is cut off.

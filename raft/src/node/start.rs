@@ -135,7 +135,7 @@ fn assemble(
         log_opened.set();
     }
     let panic_sender = fatal_error.clone();
-    let on_panic = move |why: String| report_first_error(&panic_sender, FatalError::Other(why));
+    let on_panic = move |why: String| _ = panic_sender.set(FatalError::Other(why));
     let state = ApplyHandle::start(loaded.state, &config.limits, on_panic).map_err(StartError::ApplyThread)?;
     let advertise_addr = config.advertise_addr.clone().unwrap_or(bound_addr);
     let context = Arc::new(Context::new(ContextParts { config, advertise_addr, state, disk_space, fatal_error }));
@@ -172,6 +172,7 @@ fn assemble(
         restores,
         storage,
         health,
+        leadership: watch::Sender::new(false),
         recovery_request: watch::Sender::new(None),
         finding_source: OnceLock::new(),
         admin_extension: OnceLock::new(),
@@ -180,15 +181,6 @@ fn assemble(
         activity_handler: OnceLock::new(),
         next_page_at: tokio::sync::Mutex::new(tokio::time::Instant::now()),
     })
-}
-
-/// Publishes a fatal error, unless there already is one.
-fn report_first_error(fatal_error: &watch::Sender<Option<FatalError>>, why: FatalError) {
-    fatal_error.send_if_modified(|error| {
-        let is_first = error.is_none();
-        error.get_or_insert(why);
-        is_first
-    });
 }
 
 /// Loads the stored history of the peers' disks. It detects an outdated copy that was restored while all nodes were

@@ -21,7 +21,7 @@ use crate::simulation::old_disks;
 use crate::simulation::process::{self, Process};
 use crate::simulation::state_machine::{SimStateMachine, load};
 use crate::simulation::world::{Invariant, PlantedBug, World};
-use crate::state::apply_thread::{AppliedState, ApplyHandle, RaftInstanceGuard};
+use crate::state::apply_thread::{AppliedState, ApplyHandle};
 use crate::state::cluster_clock::median_wall_us;
 use crate::state::published::Published;
 use crate::transport::limits::call_timeout;
@@ -40,6 +40,7 @@ use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -74,7 +75,7 @@ pub(super) struct Node {
     pub(super) is_reopening: AtomicBool,
     pub(super) election: ElectionState,
     raft: Mutex<Raft>,
-    instance: Mutex<RaftInstanceGuard>,
+    instance: Mutex<watch::Sender<bool>>,
     hash_seed: u64,
     proposer: Proposer,
     timestamps: Timestamps,
@@ -150,14 +151,14 @@ async fn start_raft(
     (node, cluster_id, hash_seed): (u64, u128, u64),
     disk: &Arc<Disk>,
     core: &ApplyHandle,
-) -> Result<(Raft, RaftInstanceGuard), String> {
+) -> Result<(Raft, watch::Sender<bool>), String> {
     let config =
         openraft::Config { max_payload_entries: 6, replication_lag_threshold: 12, ..instance::config(&timing()) };
     let config = Arc::new(config.validate().map_err(|e| e.to_string())?);
     let network = SimNetwork { from: node, world: world.clone() };
     let log = SimLog { disk: disk.clone(), world: world.clone(), opening: disk.opening() };
-    let core = core.for_new_instance();
-    let instance = core.instance_guard();
+    let mut core = core.clone();
+    let instance = core.begin_instance();
     let machine = SimStateMachine { node, cluster_id, core, disk: disk.clone(), world: world.clone(), hash_seed };
     let raft = Raft::new(node, config, network, log, machine).await.map_err(|e| e.to_string())?;
     Ok((raft, instance))
@@ -318,8 +319,8 @@ impl Node {
         // Its error is known: the log failed.
         let _ended = self.raft().shutdown().await;
         loop {
-            self.instance.lock().unwrap().cancel();
-            if self.instance.lock().unwrap().is_released() {
+            self.instance.lock().unwrap().send_replace(true);
+            if self.instance.lock().unwrap().is_closed() {
                 return;
             }
             executor::sleep(Duration::from_millis(5)).await;

@@ -170,7 +170,7 @@ impl RaftSnapshotBuilder<SimConfig> for SimSnapshotBuilder {
             };
             let records = self.records(&begun).await;
             self.machine.core.end_snapshot(&begun).await;
-            if self.machine.core.instance.is_cancelled() {
+            if *self.machine.core.instance_stopped.borrow() {
                 return Err(io::Error::other("this Raft has ended"));
             }
             let records = match records {

@@ -22,11 +22,10 @@ use prefixd_index::{
 };
 use prefixd_storage::{CodecError, LogPos};
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Instant;
-use tokio::sync::{mpsc, oneshot, watch};
-use tokio_util::sync::CancellationToken;
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 /// Jobs that may wait for the thread.
 const QUEUE_JOBS: usize = 64;
@@ -144,32 +143,14 @@ pub(crate) struct Measurement {
     pub(crate) weights: EntryWeights,
 }
 
-/// Cancels a Raft instance's access to the index, and tells when all of its tasks have released it.
-#[derive(Debug, Default)]
-pub(crate) struct RaftInstanceGuard(Weak<CancellationToken>);
-
-impl RaftInstanceGuard {
-    /// Tells the instance to stop.
-    pub(crate) fn cancel(&self) {
-        if let Some(instance) = self.0.upgrade() {
-            instance.cancel();
-        }
-    }
-
-    /// True once none of the instance's tasks holds an [`ApplyHandle`].
-    pub(crate) fn is_released(&self) -> bool {
-        self.0.strong_count() == 0
-    }
-}
-
 /// Handle to the apply thread.
 #[derive(Clone)]
 pub(crate) struct ApplyHandle {
     jobs: mpsc::Sender<Job>,
     pub(crate) published: Arc<Published>,
-    /// Cancelled when the Raft instance that this handle belongs to has ended. Each of its tasks holds a clone: when
+    /// True once the Raft instance that this handle belongs to has ended. Each of its tasks holds a clone: when
     /// none is left, nothing of it can touch the index.
-    pub(crate) instance: Arc<CancellationToken>,
+    pub(crate) instance_stopped: watch::Receiver<bool>,
 }
 
 fn thread_ended() -> io::Error {
@@ -195,14 +176,12 @@ impl ApplyHandle {
         Ok(handle)
     }
 
-    /// Returns a handle to the same thread for a new Raft instance.
-    pub(crate) fn for_new_instance(&self) -> Self {
-        Self { instance: Arc::default(), ..self.clone() }
-    }
-
-    /// The guard of the Raft instance that this handle belongs to.
-    pub(crate) fn instance_guard(&self) -> RaftInstanceGuard {
-        RaftInstanceGuard(Arc::downgrade(&self.instance))
+    /// Assigns this handle and its future clones to a new Raft instance. Returns the sender of
+    /// [`Self::instance_stopped`], which is closed once all of these handles are dropped.
+    pub(crate) fn begin_instance(&mut self) -> watch::Sender<bool> {
+        let stop_signal = watch::Sender::new(false);
+        self.instance_stopped = stop_signal.subscribe();
+        stop_signal
     }
 
     /// Creates the handle and the thread's state, without starting a thread.
@@ -212,6 +191,7 @@ impl ApplyHandle {
             clock: ClusterClock::default(),
             mono,
             applied: watch::Sender::new(state.applied.map_or(0, |pos| pos.index)),
+            snapshot_ended: Notify::new(),
             summary: Mutex::default(),
             digests: Mutex::default(),
             audits: Mutex::default(),
@@ -224,7 +204,7 @@ impl ApplyHandle {
         // Publish the state before anything can read it. Raft asks at once for the applied index, and would apply the
         // whole log again if it were 0.
         let thread = ApplyThread::new(state, limits, published.clone(), queue);
-        (Self { jobs, published, instance: Arc::default() }, thread)
+        (Self { jobs, published, instance_stopped: watch::Sender::new(false).subscribe() }, thread)
     }
 
     /// Sends a job to the thread, and waits for its reply.
@@ -508,6 +488,7 @@ impl ApplyThread {
     fn end_snapshot(&mut self) {
         self.state.index.abort_snapshot();
         self.snapshot_id = None;
+        self.published.snapshot_ended.notify_waiters();
     }
 
     fn has_room_for_second_index(&self) -> bool {
@@ -537,6 +518,7 @@ impl ApplyThread {
     fn install(&mut self, load: LoadState) -> io::Result<()> {
         self.state = if self.has_room_for_second_index() { load()? } else { self.load_in_place(load)? };
         self.snapshot_id = None;
+        self.published.snapshot_ended.notify_waiters();
         self.counters.meta_was_set = true;
         self.reset_history();
         self.published.view.store(Arc::new(self.state.index.view()));

@@ -14,7 +14,7 @@ use prefixd_proto::node::Audit;
 use prefixd_storage::LogPos;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// Number of recent digests that are kept for operators.
 const MAX_DIGESTS: usize = 16_384;
@@ -66,6 +66,8 @@ pub(crate) struct Published {
     pub(crate) clock: ClusterClock,
     pub(super) mono: MonotonicClock,
     pub(super) applied: watch::Sender<u64>,
+    /// Notifies all waiters when the thread has completed or aborted a snapshot.
+    pub(crate) snapshot_ended: Notify,
     pub(super) summary: Mutex<StateSummary>,
     /// Recent log indexes in ascending order, each with the digest of the state after it.
     pub(super) digests: Mutex<VecDeque<StateDigest>>,

@@ -5,7 +5,6 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use prefixd_raft::Node;
 use prefixd_routing::router::Router;
-use prefixd_server::health::SAMPLE_INTERVAL;
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,9 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(120);
 /// Waits until the index has caught up, and then briefly until the engines are known and can tokenize a tenant's prompts.
 pub(crate) async fn run(router: Arc<Router>, node: Node, tenant: String, is_successor: bool) {
     let engines_timeout = if is_successor { SUCCESSOR_TIMEOUT } else { TIMEOUT };
-    while !node.is_ready() {
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
-    }
+    node.ready().await;
     // Concurrent prompts go to different engines, so a model gets one for each of its engines.
     let mut models = Vec::new();
     node.view().for_each_engine(&tenant, |engine, _| models.push(engine.registration.id.model.clone()));

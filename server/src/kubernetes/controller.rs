@@ -20,8 +20,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// Time between two checks of the leadership.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Time after which a failed proposal is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Time for the watches to deliver the statuses that were just written, so that they aren't written again.
@@ -53,13 +51,11 @@ struct Scans {
 /// Runs the controller whenever this node leads. Never returns.
 pub(super) async fn run(client: Client, node: Node, node_name: String, failures: Failures) {
     let controller = Controller { client, node, node_name, failures };
-    loop {
-        while !controller.node.is_leader() {
-            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
-        }
+    let mut leadership = controller.node.watch_leadership();
+    while leadership.wait_for(|is_leader| *is_leader).await.is_ok() {
         let (outcomes_tx, outcomes_rx) = watch::channel(Outcomes::default());
         tokio::select! {
-            () = controller.leadership_lost() => {}
+            _ = leadership.changed() => {}
             () = controller.apply_resources(outcomes_tx) => {}
             () = controller.write_statuses(outcomes_rx) => {}
         }
@@ -67,12 +63,6 @@ pub(super) async fn run(client: Client, node: Node, node_name: String, failures:
 }
 
 impl Controller {
-    async fn leadership_lost(&self) {
-        while self.node.is_leader() {
-            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
-        }
-    }
-
     /// Yields the objects of a kind in all namespaces, at first and after each change.
     fn watch_all(&self, kind: ApiResource) -> BoxStream<'static, Vec<Arc<DynamicObject>>> {
         let api = Api::all_with(self.client.clone(), &kind);

@@ -5,6 +5,7 @@ use prefixd_proto::ingest::{DropCounts, DropReason};
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use tokio::sync::watch;
 
 /// Counters of the ingest calls.
 #[derive(Debug, Default)]
@@ -12,7 +13,7 @@ pub struct IngestCounters {
     updates: AtomicU64,
     events: AtomicU64,
     drops: [AtomicU64; DropReason::ALL.len()],
-    open_streams: AtomicU64,
+    open_streams: watch::Sender<u64>,
     contradictions: AtomicU64,
 }
 
@@ -22,20 +23,21 @@ pub struct OpenStream<'a>(&'a IngestCounters);
 
 impl Drop for OpenStream<'_> {
     fn drop(&mut self) {
-        self.0.open_streams.fetch_sub(1, Relaxed);
+        self.0.open_streams.send_modify(|open| *open -= 1);
     }
 }
 
 impl IngestCounters {
     /// Counts an open stream until the returned guard is dropped.
     pub fn open_stream(&self) -> OpenStream<'_> {
-        self.open_streams.fetch_add(1, Relaxed);
+        self.open_streams.send_modify(|open| *open += 1);
         OpenStream(self)
     }
 
-    /// Number of open streams.
-    pub fn open_streams(&self) -> u64 {
-        self.open_streams.load(Relaxed)
+    /// Waits until no stream is open.
+    pub async fn streams_closed(&self) {
+        // Can't fail, since `self` holds the sender.
+        _ = self.open_streams.subscribe().wait_for(|open| *open == 0).await;
     }
 
     /// Number of received updates and events.
@@ -75,7 +77,7 @@ impl IngestCounters {
         counters_by(encoder, "prefixd_ingest_drops", help, "reason", drops)?;
         let help = "Updates whose block size or hash length contradicts the registered engines of the model";
         counter(encoder, "prefixd_ingest_contradictions", help, self.contradictions.load(Relaxed))?;
-        let open = self.open_streams() as f64;
+        let open = *self.open_streams.borrow() as f64;
         gauge(encoder, "prefixd_ingest_streams", "Open ReportCacheState streams", open)
     }
 }

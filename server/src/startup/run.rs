@@ -32,8 +32,6 @@ use tokio_util::sync::CancellationToken;
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time after which a retiring process logs what it is waiting for.
 const LONG_WAIT: Duration = Duration::from_secs(2);
-/// Interval at which a stopping node checks whether ingest streams are still open.
-const INGEST_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The shares of `--stop-timeout` for the steps of a stop. At most [`NODE_STOP_TIMEOUT`] is divided up, so a longer
 /// timeout only gives the responses in flight more time.
@@ -261,9 +259,7 @@ impl RunningNode {
     /// Waits until the tasks that write to the data directory have ended, and no ingest stream is open.
     async fn wait_for_writes(&mut self) {
         self.tasks.join_writers().await;
-        while self.metrics.ingest.open_streams() > 0 {
-            tokio::time::sleep(INGEST_POLL_INTERVAL).await;
-        }
+        self.metrics.ingest.streams_closed().await;
     }
 
     /// Leaves the data directory and the node port to a successor. The other ports go on serving from memory.

@@ -34,8 +34,6 @@ const MAX_ATTEMPTS: u32 = 8;
 const MAX_DOUBLINGS: u32 = 3;
 /// Maximum time that a backup waits for a Raft snapshot to finish.
 const MAX_IDLE_WAIT: Duration = Duration::from_secs(600);
-/// Interval at which a backup checks whether the Raft snapshot has finished.
-const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Upper estimate of the size of an entry in the file.
 const ENTRY_BYTES: u64 = 40;
 /// Name of the temporary file until it is unlinked.
@@ -174,18 +172,20 @@ async fn begin_when_idle(
     preimage_limit: usize,
     sender: &PartSender,
 ) -> Result<SnapshotPoint, TakeError> {
-    let began = tokio::time::Instant::now();
-    while began.elapsed() < MAX_IDLE_WAIT {
-        if sender.is_closed() {
-            return Err(TakeError::ReceiverGone);
-        }
+    let deadline = tokio::time::Instant::now() + MAX_IDLE_WAIT;
+    loop {
+        // Subscribe before the attempt, so that an end in between is not missed.
+        let snapshot_ended = state.published.snapshot_ended.notified();
         let point = state.begin_snapshot_if_idle(preimage_limit).await.map_err(TakeError::BeginSnapshot)?;
         if let Some(point) = point {
             return Ok(point);
         }
-        tokio::time::sleep(IDLE_POLL_INTERVAL).await;
+        tokio::select! {
+            () = snapshot_ended => {}
+            () = sender.closed() => return Err(TakeError::ReceiverGone),
+            () = tokio::time::sleep_until(deadline) => return Err(TakeError::NeverIdle),
+        }
     }
-    Err(TakeError::NeverIdle)
 }
 
 fn check_disk_space(context: &Context) -> Result<(), TakeError> {

@@ -4,7 +4,7 @@ use super::traffic::{Traffic, unknown_tenant};
 use super::{engines, lookup};
 use crate::lookup_samples::{LookupSamples, Sample};
 use prefixd_index::command::{Batch, Command, StampedCommand};
-use prefixd_index::delta::{Chain, Delta, EngineDelta, EntryGroup, SingleHashes, Stats, Update};
+use prefixd_index::delta::{Chain, Delta, EngineDelta, EntryGroup, Heartbeat, SingleHashes, Stats, Update};
 use prefixd_index::engine::{EngineInfo, Registration, ReplicaId, SilentEngine};
 use prefixd_index::policy::PolicySet;
 use prefixd_index::{Gate, Index, LookupRequest, LookupScratch, RankConfig, fingerprint};
@@ -301,4 +301,26 @@ fn a_burst_of_lookups_gives_enough_samples_for_a_finding() {
     let samples = LookupSamples::default();
     let sampled = (0..600).filter(|_| samples.try_claim(SECOND_US)).count();
     assert!((10..20).contains(&sampled), "{sampled}");
+}
+
+#[test]
+fn a_tenant_without_engines_is_wrong_only_if_its_model_is_busy_under_another_tenant() {
+    let mut fleet = Fleet::new(0.9);
+    fleet.traffic.evaluate(Vec::new(), &fleet.index.view(), fleet.now_us, fleet.now);
+    let renamed = ReplicaId { tenant: "amce".into(), ..engine("a") };
+    fleet.register(renamed.clone());
+    fleet.silence(engine("a"));
+    fleet.silence(engine("b"));
+    fleet.wait(3_600);
+    for prompt in (0..REQUESTS).map(unique_prompt) {
+        assert_eq!(fleet.look_up(request(&prompt)), Some(Gate::UnknownTenant));
+    }
+    assert_eq!(fleet.findings, []);
+
+    let view = fleet.index.view();
+    let epoch = view.engine(&renamed).unwrap().engine.epoch;
+    let (_, idle) = prefixd_proto::engines::heartbeat(&Default::default(), fleet.now_us);
+    view.record_heartbeat(&renamed, Heartbeat { epoch, stored_blocks: 6, ..idle }).unwrap();
+    fleet.look_up(request(&unique_prompt(0)));
+    assert_finding(&fleet.findings, "names_unknown", &["tenant \"acme\"", "only \"amce\""]);
 }

@@ -7,7 +7,7 @@
 use crate::advice::lookup::{QUOTA_FIX, REGISTERED_GAP_FIX, UNREGISTERED_GAP_FIX};
 use crate::finding_codes as codes;
 use crate::lookup_samples::{LookupNames, Sample};
-use prefixd_index::engine::{EngineStatus, ReplicaId};
+use prefixd_index::engine::{EngineStatus, Registration, ReplicaId};
 use prefixd_index::{Gate, LookupRequest, LookupScratch, View};
 use prefixd_proto::finding::{Finding, Severity};
 use prefixd_raft::producer_names::{describe, list, shorten};
@@ -19,7 +19,7 @@ const WINDOW: Duration = Duration::from_secs(60);
 /// A finding needs at least this many samples that show its problem.
 const MIN_SAMPLES: usize = 10;
 /// Maximum size of [`Traffic::reported_names`].
-const MAX_REPORTED_NAMES: usize = 4_096;
+const MAX_REPORTED_NAMES: usize = 16_384;
 /// Gaps are a finding if at least this share of a model's samples with a known block have one.
 const MIN_GAP_SHARE: f64 = 0.05;
 /// Largest difference between the hit rates of the engines and of the lookups that is normal.
@@ -27,16 +27,18 @@ const HIT_RATE_TOLERANCE: f64 = 0.3;
 /// Time after a lookup within which an engine usually computes and reports the prompt.
 const REPORT_TIME: Duration = Duration::from_secs(10);
 /// Gateways and producers compute the same hashes if at least this share of the prompts appear in the index.
-const MIN_INDEXED_SHARE: f64 = 0.25;
-/// Older hit rates of engines are ignored.
+const MIN_INDEXED_SHARE: f64 = 0.5;
+/// Older stats and heartbeats of engines are ignored.
 const MAX_STATS_AGE_US: u64 = 30_000_000;
 
 /// The recent samples of one node.
 #[derive(Default)]
 pub(crate) struct Traffic {
     samples: Vec<Sample>,
-    /// Names of earlier lookups that had a producer. If they have none now, their engines were scaled to zero.
+    /// Names that have had a producer. If they have none now, their engines were scaled to zero.
     reported_names: HashSet<LookupNames>,
+    /// Number of replicas when the names of all engines were last added to `reported_names`.
+    replica_count: u64,
     scratch: LookupScratch,
 }
 
@@ -54,12 +56,14 @@ impl Traffic {
         self.samples.extend(new.into_iter().filter(|sample| view.full_quota(&sample.names.tenant) != Some(0)));
         self.samples.retain(|sample| now < sample.at + WINDOW);
         self.update_from_index(view, now_us);
+        let moved_models = self.moved_models(view, now_us);
 
         let mut unknown = Vec::new();
         let mut models = BTreeMap::new();
         for sample in &self.samples {
             let LookupNames { tenant, model, .. } = &sample.names;
-            if self.reported_names.contains(&sample.names) {
+            let has_moved = sample.gate == Some(Gate::UnknownTenant) && moved_models.contains(model);
+            if self.reported_names.contains(&sample.names) && !has_moved {
                 let empty = ModelSamples { tenant, model, samples: Vec::new() };
                 models.entry((tenant, model)).or_insert(empty).samples.push(sample);
             } else {
@@ -74,10 +78,40 @@ impl Traffic {
         findings
     }
 
+    /// Returns the models whose engines are busy under a tenant that no lookup names. If the tenant of their lookups
+    /// has lost its producers, these were renamed rather than scaled to zero.
+    fn moved_models(&self, view: &View, now_us: u64) -> HashSet<String> {
+        if self.samples.iter().all(|sample| sample.gate != Some(Gate::UnknownTenant)) {
+            return HashSet::new();
+        }
+        let tenants: HashSet<_> = self.samples.iter().map(|sample| &sample.names.tenant).collect();
+        let mut models = HashSet::new();
+        for (id, heartbeat) in view.heartbeats() {
+            let is_busy = heartbeat.stored_blocks > 0 && now_us.saturating_sub(heartbeat.at_us) < MAX_STATS_AGE_US;
+            if is_busy && !tenants.contains(&id.tenant) {
+                models.insert(id.model);
+            }
+        }
+        models
+    }
+
     /// Records which of the sampled names and prompts the index has by now.
     fn update_from_index(&mut self, view: &View, now_us: u64) {
         if self.reported_names.len() >= MAX_REPORTED_NAMES {
             self.reported_names.clear();
+        }
+        if self.replica_count != view.replica_count() {
+            self.replica_count = view.replica_count();
+            for summary in view.engines() {
+                let Registration { id, info, .. } = summary.engine.registration;
+                let adapter = String::new();
+                self.reported_names.insert(LookupNames {
+                    tenant: id.tenant,
+                    model: id.model,
+                    scheme: info.scheme,
+                    adapter,
+                });
+            }
         }
         for sample in &mut self.samples {
             let names = sample.names.request();
@@ -98,9 +132,9 @@ fn unknown_names(unknown: &[&LookupNames], all_samples: usize, view: &View) -> O
     if unknown.len() < MIN_SAMPLES || unknown.len() <= all_samples / 2 {
         return None;
     }
-    let request = most_frequent(unknown.iter().copied())?.request();
-    let subject = format!("{} of {all_samples} sampled lookups", unknown.len());
-    unknown_name(&subject, &request, view)
+    let names = most_frequent(unknown.iter().copied())?;
+    let count = unknown.iter().filter(|other| **other == names).count();
+    unknown_name(&format!("{count} of {all_samples} sampled lookups"), &names.request(), view)
 }
 
 /// Reports that an extension serves requests as a tenant without producers, while other tenants have producers.

@@ -6,7 +6,7 @@ use prefixd_proto::finding::Code;
 pub const NODE_STARTING: Code = Code::new("node_starting", "The node is starting");
 
 /// The node knows no voters.
-pub const NO_CLUSTER: Code = Code::new("no_cluster", "There is no cluster yet");
+pub const NO_CLUSTER: Code = Code::new("no_cluster", "The node takes part in no cluster");
 
 /// Fewer voters answer than a quorum needs.
 pub const NO_QUORUM: Code = Code::new("no_quorum", "Too few nodes are reachable to accept reports");

@@ -75,7 +75,7 @@ pub struct Args {
     #[arg(long, value_name = "N,N", group = "input")]
     tokens: Option<Tokens>,
     /// Text of the prompt; needs a node with the model's tokenizer, and the right to look up
-    #[arg(long, group = "input", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(long, group = "input", allow_hyphen_values = true, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     text: Option<String>,
     /// Tokens per block of --blocks, --tokens and --text; must equal the block size of the model's other replicas
     #[arg(long, value_name = "N", default_value = "16", value_parser = input::block_tokens)]

@@ -29,7 +29,7 @@ pub enum Expected {
     #[error("a number from {} to {}", .0.start(), .0.end())]
     Number(RangeInclusive<f32>),
     #[error(
-        "a duration from {} to {} with a unit (us, ms, s, m, h, d), such as 30m, 500ms or 1h30m",
+        "a duration from {} to {} with a unit (us, ms, s, m, h, d), such as 30s or 1h30m",
         format_duration(*min),
         format_duration(*max)
     )]

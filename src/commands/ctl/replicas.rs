@@ -62,7 +62,7 @@ fn group_table(replicas: &[&Replica], width: usize) -> String {
     for replica in replicas {
         let proxied = replica.errors.zip(replica.requests);
         rows.push([
-            replica.replica.clone(),
+            shorten_name(&replica.replica, width),
             replica.state.clone(),
             replica.blocks.to_string(),
             known(replica.hit_rate.map(percent)),
@@ -77,6 +77,19 @@ fn group_table(replicas: &[&Replica], width: usize) -> String {
         }
     }
     table::render_within(&rows, width) + &problems
+}
+
+/// Cuts the middle of a name that leaves no room for the state, the blocks and the hits. Pods differ at their ends.
+fn shorten_name(name: &str, width: usize) -> String {
+    const RESERVED_COLUMNS: usize = 31;
+    const MIN_CHARS: usize = 40;
+    const START_CHARS: usize = 12;
+    let max_chars = width.saturating_sub(RESERVED_COLUMNS).max(MIN_CHARS);
+    let excess = name.chars().count().saturating_sub(max_chars);
+    if excess == 0 {
+        return name.to_owned();
+    }
+    name.chars().take(START_CHARS).chain(['…']).chain(name.chars().skip(START_CHARS + excess + 1)).collect()
 }
 
 #[cfg(test)]
@@ -113,5 +126,7 @@ and 2 more
         assert_eq!(text(&replicas, 5, 80), expected);
         assert!(text(&replicas, 3, 100).contains("kv  report\n"));
         assert!(text(&replicas, 3, 1).contains("vllm-llama-3-70b-7d9c5b6f4-x2k9q:8000  active\n"));
+        let long = text(&[pod("a", &"é".repeat(40), 7)], 1, 80);
+        assert!(long.contains("\nvllm-llama-3…é") && long.contains("é:8000  active       7   50%"), "{long}");
     }
 }

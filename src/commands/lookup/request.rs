@@ -67,7 +67,7 @@ pub struct Args {
     #[arg(long, value_name = "N,N", group = "input")]
     hash_tokens: Option<Tokens>,
     /// Text of the prompt
-    #[arg(long, group = "input")]
+    #[arg(long, group = "input", allow_hyphen_values = true)]
     text: Option<String>,
     /// Tokens per block of --blocks and --hash-tokens; must equal the engines' block size
     #[arg(long, value_name = "N", default_value = "16", value_parser = input::block_tokens)]

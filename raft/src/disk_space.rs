@@ -44,8 +44,6 @@ pub(crate) struct DiskSpace {
     free_bytes: AtomicU64,
     reserve_bytes: AtomicU64,
     is_low: AtomicBool,
-    /// True if this node leads with a low disk, and the disks of all voters that answer are low too.
-    no_peer_has_space: AtomicBool,
     log_failures: watch::Sender<LogFailures>,
     /// The number of failures at the time when the log was last reopened. The log is closed while there are more.
     recovered_failures: AtomicU64,
@@ -59,7 +57,6 @@ impl DiskSpace {
             free_bytes: AtomicU64::new(NOT_MEASURED),
             reserve_bytes: AtomicU64::new(0),
             is_low: AtomicBool::new(false),
-            no_peer_has_space: AtomicBool::new(false),
             log_failures: watch::Sender::default(),
             recovered_failures: AtomicU64::new(0),
             permanent_problem: OnceLock::new(),
@@ -75,7 +72,6 @@ impl DiskSpace {
         if was_low == is_low {
             return false;
         }
-        self.no_peer_has_space.store(false, Relaxed);
         self.is_low.store(is_low, Relaxed);
         true
     }
@@ -83,14 +79,6 @@ impl DiskSpace {
     /// True from when the free space falls below the reserve until it reaches [`resume_free_bytes`].
     pub(crate) fn is_low(&self) -> bool {
         self.is_low.load(Relaxed)
-    }
-
-    pub(crate) fn set_no_peer_has_space(&self, value: bool) {
-        self.no_peer_has_space.store(value, Relaxed);
-    }
-
-    pub(crate) fn no_peer_has_space(&self) -> bool {
-        self.no_peer_has_space.load(Relaxed)
     }
 
     /// Records that the log failed on a full disk. Called by the log's thread before anyone else learns of the failure.

@@ -38,14 +38,13 @@ struct PendingRequest {
     prev: Option<LogId>,
     /// The last log entry of the request, or `prev` if it has none.
     last: Option<LogId>,
-    has_entries: bool,
     timeout: Duration,
 }
 
 impl PendingRequest {
     fn new(request: &AppendEntriesRequest<TypeConfig>, timeout: Duration) -> Self {
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-        Self { prev: request.prev_log_id, last, has_entries: !request.entries.is_empty(), timeout }
+        Self { prev: request.prev_log_id, last, timeout }
     }
 }
 
@@ -169,9 +168,6 @@ where
         let request = self.pending.pop_front().ok_or_else(|| link.call_error(CALL_NAME, "answer without a request"))?;
         self.waiting_since = Instant::now();
         link.record_answer();
-        if request.has_entries {
-            link.record_has_space();
-        }
         Ok(link.decode_append_answer(&message, request.prev, request.last)?)
     }
 }

@@ -4,6 +4,5 @@ pub(crate) mod append_stream;
 pub(crate) mod instance;
 pub(crate) mod log_store;
 pub(crate) mod network;
-pub(crate) mod no_space;
 pub(crate) mod peer_link;
 pub(crate) mod state_machine;

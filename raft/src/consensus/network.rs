@@ -76,9 +76,6 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         let purpose = if rpc.entries.is_empty() { Purpose::Requests } else { Purpose::Raft };
         let mut client = self.client(purpose)?;
         let answer = self.call(timeout, "append", client.append_entries(request)).await?;
-        if !rpc.entries.is_empty() {
-            self.record_has_space();
-        }
         let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
         self.decode_append_answer(&answer, rpc.prev_log_id, last).map_err(Into::into)
     }
@@ -119,7 +116,6 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
             answer = transfer => answer?,
             closed = cancel => return Err(closed.into()),
         };
-        self.record_has_space();
         let vote = vote_from_wire(answer.vote).ok_or_else(|| self.missing_field_error("a vote"))?;
         Ok(SnapshotResponse::new(vote))
     }

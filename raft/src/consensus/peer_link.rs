@@ -2,7 +2,6 @@
 //!
 //! Errors become text here, because openraft's [`AnyError`] stores only messages.
 
-use crate::consensus::no_space::{PeersWithoutSpace, is_no_space};
 use crate::entry_codec;
 use crate::transport::channels::{Dialer, Purpose, describe_error};
 use crate::transport::disk_history::DiskHistory;
@@ -22,7 +21,6 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -44,8 +42,6 @@ pub(crate) struct Network {
     pub(crate) call_timeout: Duration,
     /// Peers whose last call failed, with the most serious failure that was logged since their last answer.
     pub(crate) unreachable: Arc<Mutex<BTreeMap<u64, Severity>>>,
-    /// Peers that reject log entries because their disk is full.
-    pub(crate) peers_without_space: Arc<PeersWithoutSpace>,
     /// Remembers the votes that peers grant.
     pub(crate) disk_history: Arc<DiskHistory>,
     /// Store in which an unreadable snapshot is set aside.
@@ -106,8 +102,8 @@ impl PeerLink {
 
     /// Records that a call ended with a gRPC status, and returns the error for openraft.
     pub(crate) fn record_error_status(&self, call_name: &'static str, status: &Status) -> Unreachable<TypeConfig> {
-        if is_no_space(status) {
-            self.record_no_space(status);
+        if status.code() == Code::ResourceExhausted {
+            // The peer is reachable, and reports its full disk in its own log and status.
             return self.call_error(call_name, status.message());
         }
         let severity = match status.code() {
@@ -142,24 +138,6 @@ impl PeerLink {
             unreachable.insert(self.target, severity);
             drop(unreachable);
             tracing::warn!(peer = self.node.name, call = call_name, why, "peer unreachable (repeats suppressed)");
-        }
-    }
-
-    /// Records that the peer rejects entries because its disk is full.
-    fn record_no_space(&self, status: &Status) {
-        if self.network.peers_without_space.record_no_space(self.target, Instant::now()) {
-            tracing::warn!(
-                peer = self.node.name,
-                why = status.message(),
-                "peer refuses log entries because its disk is full (repeats suppressed)"
-            );
-        }
-    }
-
-    /// Records that the peer had the disk space for log entries or a snapshot.
-    pub(crate) fn record_has_space(&self) {
-        if self.network.peers_without_space.record_has_space(self.target) {
-            tracing::info!(peer = self.node.name, "peer accepts log entries again");
         }
     }
 

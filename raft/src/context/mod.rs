@@ -8,9 +8,7 @@ pub(crate) mod untrusted_disk;
 
 use crate::config::{NodeConfig, Peer};
 use crate::consensus::instance::{Raft, RaftInstance, RunningRaft};
-use crate::consensus::no_space::PeersWithoutSpace;
 use crate::context::fatal_error::FatalError;
-use crate::context::progress::FreshestPeer;
 use crate::context::staleness::Staleness;
 use crate::context::untrusted_disk::UntrustedDisk;
 use crate::disk_space::DiskSpace;
@@ -21,23 +19,19 @@ use crate::state::apply_thread::ApplyHandle;
 use crate::transport::channels::Dialer;
 use crate::transport::disk_history::DiskHistory;
 use crate::transport::peer_identity::PeerIdentity;
-use crate::transport::peer_statuses::PeerStatuses;
-use crate::transport::running_peers::RunningPeers;
+use crate::transport::peer_table::PeerTable;
 use crate::types::{TypeConfig, current_members};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use parking_lot::Mutex;
 use prefixd_proto::node::PeerStatusResponse;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{SetOnce, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Stands for `None` in the atomic `last_known_leader`. No node has this id.
-const NO_LEADER: u64 = 0;
 /// Number of election timeouts without contact after which the leader is considered unreachable.
 const MAX_SILENT_ELECTION_TIMEOUTS: u32 = 2;
 
@@ -47,8 +41,7 @@ pub(crate) struct Context {
     /// host:port that this node announces to its peers.
     pub(crate) advertise_addr: String,
     pub(crate) dialer: Arc<Dialer>,
-    pub(crate) peer_statuses: PeerStatuses,
-    pub(crate) running_peers: RunningPeers,
+    pub(crate) peers: PeerTable,
     pub(crate) disk_history: Arc<DiskHistory>,
     /// Random id that distinguishes this run of the node from all others, even those on a copy of its disk.
     pub(crate) start_id: u64,
@@ -61,7 +54,6 @@ pub(crate) struct Context {
     pub(crate) disk_space: Arc<DiskSpace>,
     /// Set by [`Context::distrust_disk`].
     pub(crate) untrusted_disk: SetOnce<UntrustedDisk>,
-    pub(crate) peers_without_space: Arc<PeersWithoutSpace>,
     /// Current value of [`NodeConfig::members`].
     pub(crate) wanted_members: Mutex<Vec<Peer>>,
     /// What the node is waiting for before it can start Raft, if anything.
@@ -70,13 +62,8 @@ pub(crate) struct Context {
     pub(crate) unready_reason: watch::Sender<Option<String>>,
     leader_contact: Mutex<LeaderContact>,
     staleness: Staleness,
-    freshest_peer: Mutex<Option<FreshestPeer>>,
-    /// Time of the last answer of each member that has answered recently.
-    answered_at: Mutex<BTreeMap<u64, Instant>>,
     /// Latency of the log at the last [`Context::update_progress`].
     disk_latency: Mutex<DiskLatency>,
-    /// Id of the last known leader, or [`NO_LEADER`].
-    last_known_leader: AtomicU64,
     /// Cancelled when the node begins to stop.
     pub(crate) stopping: CancellationToken,
     /// Cancelled when Raft has stopped; the node port then closes.
@@ -88,6 +75,8 @@ pub(crate) struct Context {
 /// Last contact with a leader.
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct LeaderContact {
+    /// Id of the last known leader, which may be this node.
+    pub(crate) id: Option<u64>,
     pub(crate) at: Option<Instant>,
     /// Highest commit index that a leader has sent.
     pub(crate) commit: Option<u64>,
@@ -108,9 +97,8 @@ impl Context {
         let dialer = Arc::new(Dialer::new(&config.peers, config.tls.as_ref().map(|tls| tls.client.clone())));
         Self {
             advertise_addr,
-            peer_statuses: PeerStatuses::new(dialer.clone(), config.node_name.clone(), config.timing.election_max),
+            peers: PeerTable::new(dialer.clone(), config.node_name.clone(), config.timing.clone()),
             dialer,
-            running_peers: RunningPeers::default(),
             disk_history: Arc::default(),
             // In messages, 0 can't be told from an unset field.
             start_id: rand::random_range(1..=u64::MAX),
@@ -120,16 +108,12 @@ impl Context {
             identity: OnceLock::new(),
             disk_space,
             untrusted_disk: SetOnce::new(),
-            peers_without_space: Arc::default(),
             wanted_members: Mutex::new(config.members.clone()),
             waiting: watch::Sender::new(Some("starting".into())),
             unready_reason: watch::Sender::new(Some("starting".into())),
             leader_contact: Mutex::default(),
             staleness: Staleness::new(Instant::now()),
-            freshest_peer: Mutex::default(),
-            answered_at: Mutex::default(),
             disk_latency: Mutex::default(),
-            last_known_leader: AtomicU64::new(NO_LEADER),
             stopping: CancellationToken::new(),
             stopped: CancellationToken::new(),
             fatal_error,
@@ -238,13 +222,9 @@ impl Context {
         leader.filter(|_| self.leader_silence() <= max_silence)
     }
 
-    pub(crate) fn set_last_known_leader(&self, id: u64) {
-        self.last_known_leader.store(id, Ordering::Relaxed);
-    }
-
-    pub(crate) fn last_known_leader(&self) -> Option<u64> {
-        let id = self.last_known_leader.load(Ordering::Relaxed);
-        (id != NO_LEADER).then_some(id)
+    /// Records the id of the leader. Returns true if it differs from the last known one.
+    pub(crate) fn record_leader(&self, id: u64) -> bool {
+        self.leader_contact.lock().id.replace(id) != Some(id)
     }
 
     /// Address of a member's node port.
@@ -253,13 +233,13 @@ impl Context {
         Some(self.dialer.addr(&node.name, &node.addr))
     }
 
-    /// True if a member's disk accepts no writes, according to its recent status.
-    pub(crate) fn has_low_disk_space(&self, metrics: &RaftMetrics<TypeConfig>, id: u64) -> bool {
-        if id == metrics.id {
-            return self.disk_space.problem().is_some();
+    /// Ids of the nodes whose disks are known to accept no writes, including this node.
+    pub(crate) fn ids_without_space(&self) -> Vec<u64> {
+        let mut ids = self.peers.ids_without_space();
+        if self.disk_space.problem().is_some() {
+            ids.extend(self.identity.get().map(|me| me.node_id));
         }
-        let latest = self.addr_of(metrics, id).and_then(|addr| self.peer_statuses.recent(&addr));
-        latest.is_some_and(|latest| latest.status.low_disk_space)
+        ids
     }
 
     /// Addresses of all voters except this node, by id; `None` while Raft is not running.
@@ -277,7 +257,7 @@ impl Context {
         let (Some(me), Some(metrics)) = (self.identity.get(), self.metrics()) else { return statuses };
         for member in current_members(&metrics).into_iter().filter(|member| member.name != self.config.node_name) {
             let addr = self.dialer.addr(&member.name, &member.addr);
-            let status = self.peer_statuses.recent(&addr).map(|sample| sample.status);
+            let status = self.peers.recent(&addr).map(|sample| sample.status);
             let status =
                 status.filter(|status| status.node_id == member.node_id && me.is_in_cluster(&status.cluster_id));
             // While a new disk replaces a lost one, two members have the same name.

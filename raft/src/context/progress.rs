@@ -1,4 +1,4 @@
-//! Tracks which peers answer, and exchanges *progress* with them in the answers to probes and status polls.
+//! Exchanges *progress* with the [peers](crate::transport::peer_table) in the answers to probes and status polls.
 //!
 //! Progress consists of a node's latest [`CommitPoint`], its [staleness](super::staleness), and its disk latency. A
 //! node is *current* at a moment if it has applied everything that was committed by then.
@@ -7,22 +7,15 @@ use crate::context::Context;
 use crate::context::staleness::{CommitPoint, UNKNOWN_STALE_MS};
 use crate::election::probe::DiskLatency;
 use crate::runtime::micros;
-use crate::transport::peer_identity::PeerIdentity;
-use crate::transport::peer_statuses::POLL_INTERVAL;
+use crate::transport::peer_table::{Contact, PeerSample};
 use crate::types::log_pos;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 use prefixd_proto::node as wire;
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// The peer that was current most recently.
-#[derive(Copy, Clone, Debug)]
-pub(crate) struct FreshestPeer {
-    current_at: Instant,
-    /// Duration of its recent log writes.
-    write_time: Duration,
-}
 
 impl Context {
     /// Staleness of this node in milliseconds; [`UNKNOWN_STALE_MS`] if it has never been current.
@@ -30,58 +23,46 @@ impl Context {
         self.staleness.millis(Instant::now())
     }
 
-    /// Staleness of the [`FreshestPeer`]; `None` if no peer is known to have been current.
+    /// Staleness of the least stale peer; `None` if no peer is known to have been current.
     pub(crate) fn peer_staleness(&self) -> Option<Duration> {
-        self.freshest_peer.lock().map(|peer| peer.current_at.elapsed())
+        Some(self.peers.freshest()?.current_at?.elapsed())
     }
 
-    /// Duration of the recent log writes of the [`FreshestPeer`]; `None` if there is none.
-    pub(crate) fn peer_write_time(&self) -> Option<Duration> {
-        self.freshest_peer.lock().map(|peer| peer.write_time)
-    }
-
-    /// Longest expected time between two answers of a reachable member. A leader doesn't probe its followers, so it
-    /// receives answers only at the interval of the status polls.
-    pub(crate) fn longest_answer_gap(&self) -> Duration {
-        self.config.timing.election_max.max(POLL_INTERVAL * 2)
-    }
-
-    /// Records that a member has answered a probe or a status poll, and forgets answers that are too old to matter.
-    pub(crate) fn record_answer(&self, id: u64, at: Instant) {
-        let mut answers = self.answered_at.lock();
-        answers.retain(|_, latest| latest.elapsed() <= self.longest_answer_gap());
-        let latest = answers.entry(id).or_insert(at);
-        *latest = at.max(*latest);
-    }
-
-    /// True if a member has answered within `limit`, which is at most [`Context::longest_answer_gap`].
-    pub(crate) fn has_answered(&self, id: u64, limit: Duration) -> bool {
-        self.answered_at.lock().get(&id).is_some_and(|at| at.elapsed() <= limit)
+    /// The recent statuses of the peers that belong to this node's cluster, by address.
+    pub(crate) fn cluster_samples(&self) -> BTreeMap<String, PeerSample> {
+        let mut samples = BTreeMap::new();
+        for addr in self.peer_addrs().into_values() {
+            if let Some(sample) = self.peers.recent(&addr)
+                && self.identity.get().is_some_and(|me| me.is_in_cluster(&sample.status.cluster_id))
+            {
+                samples.insert(addr, sample);
+            }
+        }
+        samples
     }
 
     /// Names of the peers that answer this node's polls.
     pub(crate) fn answering_peers(&self) -> Vec<String> {
         let mut addrs = self.peer_addrs();
-        addrs.retain(|_, addr| self.peer_statuses.recent(addr).is_some());
+        addrs.retain(|_, addr| self.peers.recent(addr).is_some());
         addrs.into_keys().collect()
     }
 
     /// Names of the members that are running, but don't answer this node.
     pub(crate) fn uncallable_members(&self) -> Vec<String> {
         let members = self.member_statuses();
-        let mut names = self.running_peers.not_answering(Instant::now());
-        names.retain(|name| members.contains_key(name));
-        names
+        let mut addrs = self.peer_addrs();
+        addrs.retain(|name, addr| members.contains_key(name) && self.peers.is_link_cut(addr));
+        addrs.into_keys().collect()
     }
 
     /// Records which peers have recently answered another peer. They are running even if they don't answer this node.
     pub(crate) fn record_running_peers(&self) {
         let addrs = self.peer_addrs();
-        let samples: Vec<_> = addrs.values().filter_map(|addr| self.peer_statuses.recent(addr)).collect();
+        let samples: Vec<_> = addrs.values().filter_map(|addr| self.peers.recent(addr)).collect();
         for (name, addr) in &addrs {
             if samples.iter().any(|sample| sample.status.answering_peers.contains(name)) {
-                let contact = self.peer_statuses.contact(addr);
-                self.running_peers.record(name, contact, Instant::now());
+                self.peers.record_running(addr);
             }
         }
     }
@@ -99,45 +80,30 @@ impl Context {
         }
     }
 
-    /// Records the progress with which a member answered a call that began at `asked_at`.
-    pub(crate) fn record_progress(&self, progress: &wire::Progress, asked_at: Instant) {
+    /// Records the progress with which a node of this cluster answered a poll or a probe that lasted for `call`.
+    pub(crate) fn record_answer(&self, addr: &str, node_id: u64, progress: wire::Progress, call: Range<Instant>) {
         if let Some(index) = progress.commit_index
-            && let Some(at) = asked_at.checked_sub(Duration::from_micros(progress.commit_age_us))
+            && let Some(at) = call.start.checked_sub(Duration::from_micros(progress.commit_age_us))
         {
             self.staleness.record(CommitPoint { at, index });
             self.staleness.advance(self.state.published.applied_index());
         }
-        if progress.stale_ms < UNKNOWN_STALE_MS
-            && let Some(current_at) = asked_at.checked_sub(Duration::from_millis(progress.stale_ms))
-        {
-            let mut freshest = self.freshest_peer.lock();
-            if freshest.is_none_or(|peer| peer.current_at < current_at) {
-                *freshest =
-                    Some(FreshestPeer { current_at, write_time: Duration::from_micros(progress.write_time_us) });
-            }
-        }
+        let was_current = progress.stale_ms < UNKNOWN_STALE_MS;
+        let current_at = call.start.checked_sub(Duration::from_millis(progress.stale_ms)).filter(|_| was_current);
+        let write_time = Duration::from_micros(progress.write_time_us);
+        self.peers.record_answer(addr, Contact { node_id, received_at: call.end, current_at, write_time });
     }
 
     /// Refreshes what [`Context::progress`] reports: the disk latency, the commit point and the staleness. Must be
     /// called periodically.
     pub(crate) fn update_progress(&self, disk: DiskLatency) {
         *self.disk_latency.lock() = disk;
-        let Some(me) = self.identity.get() else { return };
-        self.record_status_polls(me);
-        self.update_staleness();
-    }
-
-    fn record_status_polls(&self, me: &PeerIdentity) {
-        for addr in self.peer_addrs().values() {
-            let Some(sample) = self.peer_statuses.recent(addr) else { continue };
-            if !me.is_in_cluster(&sample.status.cluster_id) {
-                continue;
-            }
-            self.record_answer(sample.status.node_id, sample.received_at);
-            if let Some(progress) = sample.status.progress {
-                self.record_progress(&progress, sample.asked_at);
+        for (addr, PeerSample { status, asked_at, received_at }) in self.cluster_samples() {
+            if let Some(progress) = status.progress {
+                self.record_answer(&addr, status.node_id, progress, asked_at..received_at);
             }
         }
+        self.update_staleness();
     }
 
     fn update_staleness(&self) {

@@ -23,7 +23,7 @@ pub(crate) async fn run(membership: Arc<MembershipState>) {
     }
 }
 
-/// If this node leads, records whether any other voter has space, and transfers leadership to the most current one.
+/// If this node leads, transfers leadership to the voter with the longest log among those that have space.
 async fn hand_off_leadership(membership: &MembershipState, own_id: u64, raft: &Raft) {
     let context = &membership.context;
     let metrics = raft.metrics().borrow_watched().clone();
@@ -31,7 +31,7 @@ async fn hand_off_leadership(membership: &MembershipState, own_id: u64, raft: &R
         return;
     }
     let Some(others) = context.other_voters() else { return };
-    let statuses: Vec<_> = context.peer_statuses.ask_all(others).collect().await;
+    let statuses: Vec<_> = context.peers.ask_all(others).collect().await;
     let mut with_space = Vec::new();
     for (id, answer) in statuses {
         // Another node may have taken over the address of the voter.
@@ -39,7 +39,6 @@ async fn hand_off_leadership(membership: &MembershipState, own_id: u64, raft: &R
             with_space.push(id);
         }
     }
-    context.disk_space.set_no_peer_has_space(with_space.is_empty());
     let log_ends = with_space.into_iter().map(|id| (id, matched(&metrics, id)));
     let Some(successor) = choose_successor(log_ends) else { return };
     // A voter that lacks entries can't win the election. It soon has them, since this leader proposes nothing new.

@@ -34,8 +34,6 @@ pub(crate) struct Storage {
     pub(crate) hash_seed: u64,
     /// Highest log index that this process knew to be committed.
     pub(crate) highest_committed: AtomicU64,
-    /// Number of stalls of this process (see [`crate::health::stall_detector`]).
-    pub(crate) process_stalls: AtomicU64,
     /// True while files that were moved aside need the attention of an operator.
     pub(crate) has_moved_files: AtomicBool,
     /// See [`crate::NodeStatus::log_growth`].
@@ -95,7 +93,6 @@ impl Storage {
             dialer: context.dialer.clone(),
             call_timeout: call_timeout(timing),
             unreachable: Arc::default(),
-            peers_without_space: context.peers_without_space.clone(),
             disk_history: context.disk_history.clone(),
             snapshots: self.snapshots.clone(),
         };

@@ -20,8 +20,6 @@ use tokio::time::Instant;
 const HEARTBEATS_UNTIL_DOUBT: u32 = 2;
 /// Longest pause between two steps while the leader is in doubt or a probe is in flight.
 const TICK: Duration = Duration::from_millis(20);
-/// A step that is later than planned by more than this shows a stall of this process.
-const MAX_STEP_DELAY: Duration = TICK;
 /// Interval of the first probes of a leaderless node. An early election needs three rounds of probes.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(5);
 /// Later, the interval is the time without a leader divided by this number, up to the heartbeat interval.
@@ -271,9 +269,9 @@ impl Rules {
         own.leader.is_none() || self.timers.silent_for >= self.timing.heartbeat * HEARTBEATS_UNTIL_DOUBT
     }
 
-    /// Time since the last step. Time beyond the planned pause is a stall of this process, and doesn't count.
+    /// Time since the last step. A step counts as at most one tick late, because the delay is this node's own.
     fn running_time(&self, now: Instant) -> Duration {
-        now.saturating_duration_since(self.last_step).min(self.last_pause + MAX_STEP_DELAY)
+        now.saturating_duration_since(self.last_step).min(self.last_pause + TICK)
     }
 
     /// Resets the timers and the probes after this node's vote has changed.

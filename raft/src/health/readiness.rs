@@ -1,7 +1,7 @@
 //! Determines whether this node is ready. It first checks for faults, and then asks the [`ReadinessTracker`] whether
 //! the node has caught up.
 
-use crate::health::readiness_tracker::{Observation, ReadinessLimits, ReadinessTracker};
+use crate::health::readiness_tracker::{Observation, ReadinessTracker};
 use crate::health::state::{Health, StartedTracker};
 use crate::types::TypeConfig;
 use openraft::{RaftMetrics, ServerState};
@@ -11,10 +11,7 @@ use tokio::time::Instant;
 impl Health {
     /// Starts the tracker when Raft has started for the first time. `committed` is the commit index on this disk.
     pub(crate) fn raft_started(&self, committed: u64) {
-        let config = &self.context.config;
-        let limits =
-            ReadinessLimits { leader_wait: config.timing.election_max * 2, max_staleness: config.timing.max_staleness };
-        let tracker = ReadinessTracker::new(limits, committed);
+        let tracker = ReadinessTracker::new(self.context.config.timing.clone(), committed);
         *self.tracker.lock() = Some(StartedTracker { tracker, raft_started_at: Instant::now() });
     }
 
@@ -79,7 +76,7 @@ impl Health {
             is_learner: metrics.is_some_and(|metrics| metrics.state == ServerState::Learner),
             staleness: Duration::from_millis(context.stale_ms()),
             peer_staleness: context.peer_staleness(),
-            peers_have_leader: self.membership.peers_have_leader(),
+            peers_have_leader: context.cluster_samples().values().any(|sample| sample.status.has_leader),
         })?;
         match self.disk_problem() {
             Some(problem) => Some(format!("{lag}, and {problem}")),

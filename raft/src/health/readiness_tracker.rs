@@ -9,21 +9,9 @@
 //!
 //! The caller supplies all observations and times.
 
+use crate::config::Timing;
 use crate::context::staleness::UNKNOWN_STALE_MS;
 use std::time::Duration;
-
-/// A ready node becomes unready only after it has been too stale for this long. After an outage or a pause, every node
-/// is stale until the first entries arrive.
-const CATCH_UP_TIME: Duration = Duration::from_secs(1);
-
-/// Limits of readiness.
-#[derive(Copy, Clone, Debug)]
-pub(super) struct ReadinessLimits {
-    /// Longest wait for a leader after the start: two election timeouts.
-    pub(super) leader_wait: Duration,
-    /// A ready node with a higher staleness becomes unready. It becomes ready again at half of this.
-    pub(super) max_staleness: Duration,
-}
 
 /// Observations at one moment.
 #[derive(Copy, Clone, Debug)]
@@ -74,7 +62,7 @@ impl NotCaughtUp {
 /// Readiness of a node since its start.
 #[derive(Clone, Debug)]
 pub(super) struct ReadinessTracker {
-    limits: ReadinessLimits,
+    timing: Timing,
     /// Log index that must be applied before the node is ready for the first time.
     target_index: u64,
     /// True if a leader was heard, so that `target_index` includes its commit index.
@@ -95,9 +83,9 @@ enum Phase {
 
 impl ReadinessTracker {
     /// Creates a tracker. `committed` is the commit index known from the disk; 0 if there is none.
-    pub(super) fn new(limits: ReadinessLimits, committed: u64) -> ReadinessTracker {
+    pub(super) fn new(timing: Timing, committed: u64) -> ReadinessTracker {
         ReadinessTracker {
-            limits,
+            timing,
             target_index: committed,
             has_heard_leader: false,
             too_stale_since: None,
@@ -127,6 +115,11 @@ impl ReadinessTracker {
         reason
     }
 
+    /// Longest wait for a leader after the start.
+    fn leader_wait(&self) -> Duration {
+        self.timing.election_max * 2
+    }
+
     /// Returns what a node still waits for after its start.
     fn loading_reason(&self, observed: &Observation) -> Option<NotCaughtUp> {
         if observed.applied < self.target_index {
@@ -142,39 +135,40 @@ impl ReadinessTracker {
         if observed.is_learner {
             return Some(NotCaughtUp::LearnerWithoutLeader);
         }
-        if observed.since_start < self.limits.leader_wait {
-            return Some(NotCaughtUp::WaitingForLeader { time_left: self.limits.leader_wait - observed.since_start });
+        if observed.since_start < self.leader_wait() {
+            return Some(NotCaughtUp::WaitingForLeader { time_left: self.leader_wait() - observed.since_start });
         }
         None
     }
 
-    /// Times how long a ready node has been too stale, and returns a reason once that reaches [`CATCH_UP_TIME`].
+    /// Times how long a ready node has been too stale, and returns a reason once that reaches `election_min`.
+    /// After an outage or a pause, every node is stale until the first entries arrive.
     fn track_staleness(&mut self, observed: &Observation) -> Option<NotCaughtUp> {
-        if observed.staleness <= self.limits.max_staleness || !self.has_fresher_peer(observed) {
+        if observed.staleness <= self.timing.max_staleness || !self.has_fresher_peer(observed) {
             self.too_stale_since = None;
             return None;
         }
         let since = *self.too_stale_since.get_or_insert(observed.since_start);
-        if observed.since_start < since + CATCH_UP_TIME {
+        if observed.since_start < since + self.timing.election_min {
             return None;
         }
         self.too_stale_since = None;
         Some(NotCaughtUp::from_staleness(observed.staleness))
     }
 
-    /// Returns why an unready node stays unready.
+    /// Returns why an unready node stays unready. It must get down to half of `max_staleness`.
     fn lagging_reason(&self, observed: &Observation) -> Option<NotCaughtUp> {
-        if observed.staleness <= self.limits.max_staleness / 2 {
+        if observed.staleness <= self.timing.max_staleness / 2 {
             return None;
         }
         // The peers may not have answered yet.
-        let is_starting = observed.since_start < self.limits.leader_wait;
+        let is_starting = observed.since_start < self.leader_wait();
         (is_starting || self.has_fresher_peer(observed)).then(|| NotCaughtUp::from_staleness(observed.staleness))
     }
 
     /// True if a peer is within the limit, and at most half as stale as this node.
     fn has_fresher_peer(&self, observed: &Observation) -> bool {
-        observed.peer_staleness.is_some_and(|peer| peer <= self.limits.max_staleness && peer <= observed.staleness / 2)
+        observed.peer_staleness.is_some_and(|peer| peer <= self.timing.max_staleness && peer <= observed.staleness / 2)
     }
 }
 

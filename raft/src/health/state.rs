@@ -31,6 +31,8 @@ pub(crate) struct Health {
     pub(crate) outcomes: Mutex<Outcomes>,
     /// Number of leader changes since the start.
     pub(crate) leader_changes: AtomicU64,
+    /// Number of [pauses](super::stall_detector) of this process since the start.
+    pub(super) process_stalls: AtomicU64,
 }
 
 impl Health {
@@ -44,6 +46,7 @@ impl Health {
             refusal_rules: Mutex::default(),
             outcomes: Mutex::default(),
             leader_changes: AtomicU64::default(),
+            process_stalls: AtomicU64::default(),
         }
     }
 }

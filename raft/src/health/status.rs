@@ -4,13 +4,12 @@ use crate::context::staleness::UNKNOWN_STALE_MS;
 use crate::health::audit;
 use crate::health::capacity::capacity;
 use crate::health::quorum_margin::quorum_margin;
-use crate::health::stall_detector;
 use crate::health::state::Health;
 use crate::member::MISSING_NODE_ID;
-use crate::membership::member_list::{heard_ms, list_members};
+use crate::membership::member_list::list_members;
 use crate::membership::peer_calls::promise_to_wire;
 use crate::membership::promise::Promise;
-use crate::membership::raft_metrics::announced_members;
+use crate::membership::raft_metrics::{announced_members, reachable_ids};
 use crate::node_status::{NodeStatus, Role};
 use crate::runtime::{micros, resident_bytes, wall_us};
 use crate::transport::disk_history::DiskState;
@@ -90,8 +89,10 @@ impl Health {
         if let Some(problem) = self.context.disk_space.problem() {
             return Some(problem);
         }
-        let writing_for = self.storage.log.store().stats().writing_for;
-        stall_detector::describe_disk_stall(writing_for, self.context.config.timing.election_min)
+        let writing_for = self.storage.log.store().stats().writing_for?;
+        let is_stalled = writing_for > self.context.config.timing.election_min;
+        let seconds = writing_for.as_secs_f64();
+        is_stalled.then(|| format!("the disk is stalled: a write of the log has taken {seconds:.1} s so far"))
     }
 
     /// Status for operators and metrics.
@@ -164,7 +165,7 @@ impl Health {
         NodeStatus {
             log_bytes: log_stats.disk_bytes,
             log_write_pending_us: log_stats.writing_for.map(micros),
-            process_stalls: storage.process_stalls.load(Ordering::Relaxed),
+            process_stalls: self.process_stalls.load(Ordering::Relaxed),
             log_growth: storage.log_growth.get(),
             disk_free_bytes: context.disk_space.free_bytes().unwrap_or(0),
             disk_reserve_bytes: context.disk_space.reserve_bytes(),
@@ -194,10 +195,10 @@ impl Health {
         if metrics.state != ServerState::Leader {
             return None;
         }
-        let max_silence = self.context.config.timing.election_max;
-        let is_heard = |id| heard_ms(metrics, id).is_some_and(|ms| u128::from(ms) <= max_silence.as_millis());
-        let has_space = |id| !self.context.has_low_disk_space(metrics, id);
-        quorum_margin(metrics.membership_config.membership().get_joint_config(), |id| is_heard(id) && has_space(id))
+        let reachable = reachable_ids(metrics, self.context.config.timing.election_max);
+        let without_space = self.context.ids_without_space();
+        let accepts_entries = |id| reachable.contains(&id) && !without_space.contains(&id);
+        quorum_margin(metrics.membership_config.membership().get_joint_config(), accepts_entries)
     }
 }
 

@@ -154,7 +154,7 @@ impl MembershipState {
     }
 
     async fn find_node(&self, addr: &str) -> Result<FoundNode, AskError> {
-        let status = self.context.peer_statuses.ask(addr).await?;
+        let status = self.context.peers.ask(addr).await?;
         let feature_max = status.feature_max;
         let answer = peer_answer_from_wire(status)?;
         Ok(FoundNode { answer, feature_max })
@@ -166,7 +166,7 @@ impl MembershipState {
         let requests = others.map(|member| async move {
             let addr = self.context.dialer.addr(&member.name, &member.addr);
             // Callers treat all silent members alike, whatever the error.
-            let status = self.context.peer_statuses.ask(&addr).await.ok();
+            let status = self.context.peers.ask(&addr).await.ok();
             let status = status.filter(|status| status.node_id == member.node_id);
             MemberAnswer { member, status }
         });
@@ -183,8 +183,7 @@ impl MembershipState {
         let config = &self.context.config;
         let replication = metrics.replication.iter().flatten();
         let matched = replication.filter_map(|(id, log_id)| Some((*id, log_id.as_ref()?.index()))).collect();
-        let ids = metrics.membership_config.membership().nodes().map(|(id, _)| *id);
-        let low_on_space: Vec<u64> = ids.filter(|id| self.context.has_low_disk_space(metrics, *id)).collect();
+        let low_on_space = self.context.ids_without_space();
         rule(&LeaderView {
             cluster_id,
             leader: metrics.id,

@@ -93,7 +93,7 @@ impl MembershipState {
             let metrics = self.context.metrics();
             let addr = metrics.and_then(|metrics| self.context.addr_of(&metrics, successor));
             let Some(addr) = addr else { continue };
-            let status = match self.context.peer_statuses.ask(&addr).await {
+            let status = match self.context.peers.ask(&addr).await {
                 Ok(status) => status,
                 Err(_) if Instant::now() < retry_until => continue,
                 Err(error) => return Err(TransferError::SuccessorFailed(error)),

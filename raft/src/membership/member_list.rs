@@ -36,7 +36,7 @@ fn lag(metrics: &RaftMetrics<TypeConfig>, id: u64) -> Option<u64> {
 }
 
 /// Milliseconds since the leader's last contact with a member; 0 for the leader itself. Only the leader knows it.
-pub(crate) fn heard_ms(metrics: &RaftMetrics<TypeConfig>, id: u64) -> Option<u64> {
+fn heard_ms(metrics: &RaftMetrics<TypeConfig>, id: u64) -> Option<u64> {
     if id == metrics.id && metrics.state == ServerState::Leader {
         return Some(0);
     }

@@ -126,7 +126,7 @@ fn add_progress(row: &mut wire::MemberStatus, progress: &Progress) {
 /// Records whether another disk answers at a member's address, or the address is unreachable. If the address refuses
 /// connections, neither is the case: the host is up, and the process is down.
 fn explain_missing_answer(row: &mut wire::MemberStatus, context: &Context, cluster_id: &[u8]) {
-    if let Some(other) = context.peer_statuses.recent(&row.node_addr)
+    if let Some(other) = context.peers.recent(&row.node_addr)
         && other.status.node_id != row.node_id
     {
         let description = match other.status.cluster_id.as_ref() {
@@ -137,6 +137,6 @@ fn explain_missing_answer(row: &mut wire::MemberStatus, context: &Context, clust
         };
         row.wrong_disk = description.to_owned();
     } else {
-        row.unreachable = !context.peer_statuses.is_refusing(&row.node_addr);
+        row.unreachable = !context.peers.is_refusing(&row.node_addr);
     }
 }

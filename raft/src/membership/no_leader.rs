@@ -6,7 +6,7 @@ use crate::context::Context;
 pub(crate) fn no_leader_message(context: &Context) -> Option<String> {
     let metrics = context.metrics()?;
     let node_name = &context.config.node_name;
-    let last_leader = match context.last_known_leader() {
+    let last_leader = match context.leader_contact().id {
         None => format!("{node_name} has had no contact with a leader since it started"),
         Some(id) if id == metrics.id => format!("{node_name} itself was the last leader, and no quorum answers it"),
         Some(id) => {

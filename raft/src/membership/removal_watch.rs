@@ -91,18 +91,10 @@ impl MembershipState {
         others.filter_map(|peer| self.peer_view(&peer.name, &peer.addr)).collect()
     }
 
-    /// True if a peer of the same cluster answers this node and has contact with a leader.
-    pub(crate) fn peers_have_leader(&self) -> bool {
-        let context = &self.context;
-        let Some(me) = context.identity.get() else { return false };
-        let mut recent = context.peer_addrs().into_values().filter_map(|addr| context.peer_statuses.recent(&addr));
-        recent.any(|sample| sample.status.has_leader && me.is_in_cluster(&sample.status.cluster_id))
-    }
-
     /// Returns the view of a peer, if it has answered recently. A peer whose cluster this node's cluster has replaced
     /// is ignored, because it is about to rejoin.
     fn peer_view(&self, name: &str, addr: &str) -> Option<PeerView> {
-        let status = self.context.peer_statuses.recent(addr)?.status;
+        let status = self.context.peers.recent(addr)?.status;
         let view = PeerView::from_status(name, &status)?;
         match (self.bootstrap_state.state().cluster_id, view.cluster_id) {
             (Some(own), Some(other)) if replaces(own, other) => None,

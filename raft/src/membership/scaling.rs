@@ -84,7 +84,7 @@ impl MembershipState {
         }
         let mut running = context.answering_peers();
         // These peers don't answer this node, but are known to run.
-        running.extend(context.running_peers.not_answering(Instant::now()));
+        running.extend(context.uncallable_members());
         members
             .into_iter()
             .filter(|member| !wanted.contains(&member.name))

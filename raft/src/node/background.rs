@@ -8,11 +8,12 @@ use crate::context::untrusted_disk::UntrustedDisk;
 use crate::disk::{directory_monitor, leader_handoff, log_recovery, space_monitor};
 use crate::election;
 use crate::election::task::Voter as _;
-use crate::health::{audit, stall_detector};
+use crate::health::audit;
+use crate::health::stall_detector::StallDetector;
 use crate::node::{Inner, compaction, index_cap, leader_tasks};
 use crate::runtime::{Ticker, blocking, panic_message};
 use crate::transport::peer_identity::PeerIdentity;
-use crate::transport::peer_statuses::{POLL_INTERVAL, PeerSample};
+use crate::transport::peer_table::{POLL_INTERVAL, PeerSample};
 use crate::types::{TypeConfig, current_members};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -49,7 +50,6 @@ pub(crate) fn start(inner: &Arc<Inner>) {
         leader_handoff::run(inner.membership.clone()).boxed(),
         hold_elections(inner.clone()).boxed(),
         log_recovery::run(inner.storage.clone()).boxed(),
-        stall_detector::run(inner.storage.clone()).boxed(),
         watch_raft_and_health(inner.clone()).boxed(),
         log_finding(inner.context.clone(), index_cap::finding).boxed(),
         log_finding(inner.context.clone(), audit::finding).boxed(),
@@ -85,9 +85,9 @@ async fn poll_peers(context: Arc<Context>) {
 /// Asks all peers for their status, and processes the answers that arrive within [`POLL_INTERVAL`].
 async fn poll_peers_once(context: Arc<Context>) {
     let addrs: Vec<String> = context.peer_addrs().into_values().collect();
-    let mut poll = std::pin::pin!(context.peer_statuses.poll(addrs.clone()));
+    let mut poll = std::pin::pin!(context.peers.poll(addrs));
     let is_late = tokio::time::timeout(POLL_INTERVAL, &mut poll).await.is_err();
-    merge_and_check_disk_history(&context, &addrs);
+    merge_and_check_disk_history(&context);
     context.record_running_peers();
     if is_late {
         // A later round uses the late answers.
@@ -97,16 +97,12 @@ async fn poll_peers_once(context: Arc<Context>) {
 
 /// Updates the history of the members' disks from the replication and from the peers' statuses. Distrusts this
 /// node's disk if a peer rejects it.
-fn merge_and_check_disk_history(context: &Context, addrs: &[String]) {
+fn merge_and_check_disk_history(context: &Context) {
     let Some(me) = context.raft_identity() else { return };
     if let Some(metrics) = context.metrics() {
         context.disk_history.record_replication(&metrics);
     }
-    for addr in addrs {
-        let Some(PeerSample { status, .. }) = context.peer_statuses.recent(addr) else { continue };
-        if !me.is_in_cluster(&status.cluster_id) {
-            continue;
-        }
+    for PeerSample { status, .. } in context.cluster_samples().into_values() {
         context.disk_history.merge(&status.disk_records);
         let is_own_disk_rejected = !status.disk_rejection.is_empty();
         if is_own_disk_rejected {
@@ -168,6 +164,7 @@ async fn log_finding(context: Arc<Context>, check: fn(&Context) -> Option<Findin
 async fn watch_raft_and_health(inner: Arc<Inner>) {
     let context = &inner.context;
     let mut ticker = Ticker::new(TICK, &context.stopping);
+    let mut stalls = StallDetector::new(TICK, context.config.timing.election_min, Instant::now());
     let mut had_ended = false;
     while ticker.tick().await {
         if let Some(RunningRaft { me, raft }) = context.running_raft() {
@@ -198,7 +195,7 @@ async fn watch_raft_and_health(inner: Arc<Inner>) {
         context.update_progress(inner.disk_latency());
         inner.health.outcomes.lock().observe(context.metrics().as_ref());
         inner.health.update_readiness();
-        inner.health.update_write_refusal();
+        inner.health.update_stalls_and_refusal(&mut stalls);
     }
     inner.leadership.send_replace(false);
 }
@@ -209,10 +206,9 @@ fn update_leadership(inner: &Inner, metrics: &RaftMetrics<TypeConfig>) {
     let context = &inner.context;
     let is_leader = metrics.state == ServerState::Leader;
     if let Some(id) = metrics.current_leader
-        && context.last_known_leader() != Some(id)
+        && context.record_leader(id)
     {
         inner.health.leader_changes.fetch_add(1, Ordering::Relaxed);
-        context.set_last_known_leader(id);
         tracing::info!(term = metrics.current_term, leader = format!("{id:016x}"), this_node = is_leader, "new leader");
     }
     context.state.published.set_counts_evictions(is_leader);

@@ -3,7 +3,6 @@
 //! levels are compatible.
 
 use crate::consensus::instance::{Raft, RunningRaft};
-use crate::consensus::no_space::no_space_status;
 use crate::context::untrusted_disk::UntrustedDisk;
 use crate::election::task::{VoteKind, answer_probe, answer_vote};
 use crate::entry_codec;
@@ -160,7 +159,7 @@ impl NodeService {
     fn check_disk_space(&self) -> Result<(), Status> {
         let context = &self.node.context;
         match context.disk_space.problem() {
-            Some(problem) => Err(no_space_status(&format!("{}: {problem}", context.config.node_name))),
+            Some(problem) => Err(Status::resource_exhausted(format!("{}: {problem}", context.config.node_name))),
             None => Ok(()),
         }
     }
@@ -180,8 +179,7 @@ impl Node for NodeService {
         // The request reveals the IP address of the caller, and proves that the caller is running.
         if let (Some(source), Some(addr)) = (remote_addr(request.extensions()), context.peer_addrs().get(caller)) {
             context.dialer.resolver.record_source(addr, source.ip());
-            let contact = context.peer_statuses.contact(addr);
-            context.running_peers.record(caller, contact, Instant::now());
+            context.peers.record_running(addr);
         }
         Ok(Response::new(self.node.health.peer_status(request.get_ref())))
     }

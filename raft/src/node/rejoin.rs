@@ -2,7 +2,7 @@
 
 use crate::node::Node;
 use crate::runtime::blocking;
-use crate::transport::peer_statuses::POLL_INTERVAL;
+use crate::transport::peer_table::POLL_INTERVAL;
 use prefixd_storage::{move_damaged_files, next_damaged_dir};
 use std::io;
 use std::path::PathBuf;

@@ -157,7 +157,6 @@ fn assemble(
         receive_lock: tokio::sync::Mutex::default(),
         hash_seed,
         highest_committed: AtomicU64::default(),
-        process_stalls: AtomicU64::default(),
         has_moved_files: AtomicBool::default(),
         log_growth: Gauge::default(),
     });

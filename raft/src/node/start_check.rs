@@ -44,12 +44,12 @@ pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_i
     // Once the peers have seen this start, they reject every other copy of the disk. First check this member's own
     // address, so that a copy can't displace a running node.
     if let Some(own_addr) = addrs.get(&context.config.node_name)
-        && let Ok(status) = context.peer_statuses.ask(own_addr).await
+        && let Ok(status) = context.peers.ask(own_addr).await
     {
         check_not_a_copy(context, node_id, &context.config.node_name, &status)?;
     }
     let disk = inner.storage.disk_state_at_start(node_id);
-    context.peer_statuses.present_disk(cluster_id, disk);
+    context.peers.present_disk(cluster_id, disk);
     let mut logged_reason = None;
     loop {
         let views = check_with_peers(context, cluster_id, node_id, addrs.clone()).await?;
@@ -59,7 +59,7 @@ pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_i
         let Some(reason) = detect_other_cluster(cluster_id, &inner.membership.listed_peer_views()) else {
             context.waiting.send_replace(None);
             // Clear `is_starting`: the vote and the log are about to advance, so the peers must stop checking them.
-            context.peer_statuses.present_disk(cluster_id, inner.storage.disk_state(node_id));
+            context.peers.present_disk(cluster_id, inner.storage.disk_state(node_id));
             return Ok(());
         };
         if logged_reason.as_ref() != Some(&reason) {
@@ -79,7 +79,7 @@ async fn check_with_peers(
     addrs: BTreeMap<String, String>,
 ) -> Result<Vec<PeerView>, StartCheckError> {
     let mut views = Vec::new();
-    let mut answers = context.peer_statuses.ask_all(addrs);
+    let mut answers = context.peers.ask_all(addrs);
     while let Some((name, answer)) = answers.next().await {
         let Ok(status) = answer else { continue };
         if !status.disk_rejection.is_empty() {

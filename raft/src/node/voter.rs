@@ -51,10 +51,9 @@ impl Voter for Inner {
         match tokio::time::timeout(timeout, client.probe(request)).await {
             Ok(Ok(response)) => {
                 let response = response.into_inner();
-                if let Some(progress) = &response.progress {
-                    self.context.record_progress(progress, asked_at);
+                if let Some(progress) = response.progress {
+                    self.context.record_answer(&addr, id, progress, asked_at..Instant::now());
                 }
-                self.context.record_answer(id, Instant::now());
                 ProbeResult::Answered(ProbeAnswer::from_wire(response))
             }
             Ok(Err(status)) if status.code() == Code::FailedPrecondition => {

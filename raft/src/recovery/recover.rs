@@ -6,7 +6,7 @@
 //! recovery is advisable.
 
 use crate::cluster_id;
-use crate::config::Peer;
+use crate::config::{Peer, Timing};
 use crate::entry_codec;
 use crate::member::Member;
 use crate::recovery::assessment::{DiskPosition, PeerLiveness, RecoveryAssessment, assess};
@@ -15,7 +15,7 @@ use crate::state::apply_thread::{AppliedState, SnapshotPoint};
 use crate::state::snapshot_codec::{self, log_set_aside};
 use crate::state::snapshot_load::{MissingSnapshot, load_snapshot};
 use crate::transport::channels::Dialer;
-use crate::transport::peer_statuses::PeerStatuses;
+use crate::transport::peer_table::PeerTable;
 use crate::types::{MemberNode, Payload, cluster_id_from_wire, members_of, pos_from_wire, single_voter};
 use prefixd_index::SnapshotAborted;
 use prefixd_net::tls::ClientTls;
@@ -34,7 +34,7 @@ use tokio::net::TcpStream;
 const READ_BYTES: usize = 8 << 20;
 /// Entries written into the snapshot at a time.
 const SLICE_ENTRIES: usize = 65_536;
-/// Longest wait for a member's answer.
+/// Longest wait for a member to accept a connection.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The reason why a disk can't be read or recovered.
@@ -299,7 +299,7 @@ pub(crate) async fn ask_members(
 ) -> Result<BTreeMap<u64, PeerLiveness>, LostVotersError> {
     let others = Vec::from_iter(members.iter().filter(|member| member.node_id != own.node_id));
     check_lost_names(lost, &others)?;
-    let statuses = PeerStatuses::new(dialer.clone(), own_name.to_owned(), ANSWER_TIMEOUT);
+    let statuses = PeerTable::new(dialer.clone(), own_name.to_owned(), Timing::default());
     let mut liveness_by_id = BTreeMap::new();
     for member in others {
         // An earlier disk of this node has the same address.

@@ -7,6 +7,5 @@ pub(crate) mod disk_history;
 pub(crate) mod limits;
 pub(crate) mod peer_error;
 pub(crate) mod peer_identity;
-pub(crate) mod peer_statuses;
+pub(crate) mod peer_table;
 pub(crate) mod resolver;
-pub(crate) mod running_peers;

@@ -6,7 +6,6 @@ use crate::write::error::{CommittedCommand, NoDiskSpace, ProposeError, ProposeRe
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::ReadPolicy;
 use prefixd_index::command::Command;
-use tokio::time::Instant;
 
 impl Dispatcher {
     /// Fails if this node's disk can't store a write, or if the node [refuses](crate::write::refusal) writes.
@@ -29,26 +28,22 @@ impl Dispatcher {
 
     /// Fails unless this node and a quorum of the voters have disk space, as far as this node knows.
     pub(super) fn check_quorum_disks(&self) -> Result<(), ProposeError> {
-        let context = &self.context;
-        if let Some(problem) = context.disk_space.problem() {
-            if context.disk_space.no_peer_has_space() {
-                return Err(NoDiskSpace::AllVoters { problem }.into());
-            }
-            // Leadership is about to move to a voter that has space, so the caller should retry.
-            return Err(ProposeError::NotLeader(None));
-        }
-        if context.peers_without_space.is_empty() {
+        let ids_without_space = self.context.ids_without_space();
+        if ids_without_space.is_empty() {
             return Ok(());
         }
-        // Without Raft there are no voters to count, and the proposal itself fails.
-        let Some(raft) = context.raft() else { return Ok(()) };
+        let raft = self.context.raft().ok_or(ProposeError::NotLeader(None))?;
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         let voters = membership.voter_ids().count();
-        let without_space = context.peers_without_space.count(membership.voter_ids(), Instant::now());
+        let without_space = membership.voter_ids().filter(|id| ids_without_space.contains(id)).count();
         if voters - without_space < quorum(voters) {
             return Err(NoDiskSpace::TooManyVoters { without_space, voters }.into());
+        }
+        if ids_without_space.contains(&metrics.id) {
+            // Leadership is about to move to a voter that has space, so the caller should retry.
+            return Err(ProposeError::NotLeader(None));
         }
         Ok(())
     }

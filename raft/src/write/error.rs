@@ -96,8 +96,6 @@ pub enum Unavailable {
 pub enum NoDiskSpace {
     #[error("{problem}")]
     Local { problem: String },
-    #[error("on the leader, {problem}, and no other member has space")]
-    AllVoters { problem: String },
     #[error("the disks of {without_space} of {voters} members are low on space")]
     TooManyVoters { without_space: usize, voters: usize },
     #[error("{0}")]

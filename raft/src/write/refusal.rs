@@ -8,8 +8,6 @@ use crate::config::Timing;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A longer gap between two observations means that this process was paused.
-const MAX_OBSERVATION_GAP: Duration = Duration::from_millis(500);
 /// The grace period of a fault grows by this multiple of a healthy peer's log write time, to allow for slow disks.
 const WRITE_TIME_FACTOR: u32 = 4;
 /// A node is behind only if its staleness is at least this multiple of a peer's.
@@ -57,8 +55,7 @@ impl Observation {
 pub(crate) struct RefusalRules {
     timing: Timing,
     started_at: Instant,
-    observed_at: Instant,
-    /// The start, or the end of the last pause of this process.
+    /// The start, or the end of the last interruption.
     running_since: Instant,
     behind: ConditionTimer,
     leader_unreachable: ConditionTimer,
@@ -70,7 +67,6 @@ impl RefusalRules {
         Self {
             timing,
             started_at: now,
-            observed_at: now,
             running_since: now,
             behind: ConditionTimer::default(),
             leader_unreachable: ConditionTimer::default(),
@@ -78,13 +74,13 @@ impl RefusalRules {
         }
     }
 
+    /// Records that this process was paused, or Raft wasn't running, until `now`.
+    pub(crate) fn record_interruption(&mut self, now: Instant) {
+        self.running_since = now;
+    }
+
     /// Advances the timers, and returns why the node refuses writes, if it does.
     pub(crate) fn observe(&mut self, observed: &Observation, now: Instant) -> Option<Refusal> {
-        if now - self.observed_at > MAX_OBSERVATION_GAP {
-            self.running_since = now;
-        }
-        self.observed_at = now;
-
         let fault = self.detect_fault(observed, now);
         // After a start or a pause, the peers need time to answer. Meanwhile a refusal can continue, but not begin.
         let has_just_resumed = now - self.running_since < self.timing.election_max;
@@ -207,6 +203,7 @@ mod tests {
         assert_eq!(first_refusal(0, |_| alone), Some((Refusal::CutOff, 10_000)));
         let start = Instant::now();
         let mut rules = RefusalRules::new(Timing::default(), start);
+        rules.record_interruption(start + ms(30_000));
         assert_eq!(rules.observe(&alone, start + ms(30_000)), None);
     }
 }

@@ -26,7 +26,7 @@ impl Clocks for Dispatcher {
         }
         let others = self.context.other_voters()?;
         let voters = others.len() + 1;
-        let answers: Vec<_> = self.context.peer_statuses.ask_all(others).collect().await;
+        let answers: Vec<_> = self.context.peers.ask_all(others).collect().await;
         let answered = answers.into_iter().filter_map(|(_, answer)| answer.ok());
         median_with_own_clock(answered.map(|status| status.wall_us).collect(), voters)
     }
@@ -36,7 +36,7 @@ impl Dispatcher {
     /// Estimates the median from the recent statuses and their ages; `None` if they don't cover a quorum.
     fn recent_median(&self) -> Option<u64> {
         let others = self.context.other_voters()?;
-        let recent = others.values().filter_map(|addr| self.context.peer_statuses.recent(addr));
+        let recent = others.values().filter_map(|addr| self.context.peers.recent(addr));
         let estimated = recent.map(|sample| sample.status.wall_us.saturating_add(micros(sample.received_at.elapsed())));
         median_with_own_clock(estimated.collect(), others.len() + 1)
     }

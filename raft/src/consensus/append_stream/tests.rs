@@ -28,7 +28,6 @@ async fn link(me: Arc<PeerIdentity>, target: u64, addr: String, dir: &TempDir) -
         dialer: Arc::new(Dialer::new(&[], None)),
         call_timeout: LIMIT,
         unreachable: Arc::default(),
-        peers_without_space: Arc::default(),
         disk_history: Arc::default(),
         snapshots: Arc::new(SnapshotStore::open(&dir.path().join("s")).unwrap().0),
     };

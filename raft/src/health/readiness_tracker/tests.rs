@@ -3,8 +3,6 @@
 
 use super::*;
 
-const LIMITS: ReadinessLimits =
-    ReadinessLimits { leader_wait: Duration::from_secs(4), max_staleness: Duration::from_secs(10) };
 const UNKNOWN: Duration = Duration::from_millis(UNKNOWN_STALE_MS);
 
 type Row = (u64, u64, Option<u64>, bool, Result<(), &'static str>);
@@ -14,7 +12,7 @@ fn text(reason: Option<NotCaughtUp>) -> String {
 }
 
 fn run(committed: u64, rows: &[Row]) {
-    let mut readiness = ReadinessTracker::new(LIMITS, committed);
+    let mut readiness = ReadinessTracker::new(Timing::default(), committed);
     for (at, row) in rows.iter().enumerate() {
         let (ms, applied, leader_commit, is_learner, expected) = *row;
         let observed = Observation {
@@ -95,7 +93,7 @@ fn learner_waits_for_a_leader() {
 
 #[test]
 fn a_stale_node_is_unready_while_a_peer_is_much_fresher() {
-    let mut readiness = ReadinessTracker::new(LIMITS, 10);
+    let mut readiness = ReadinessTracker::new(Timing::default(), 10);
     let unknown = UNKNOWN.as_secs() + 1;
     // Seconds since the start, staleness of this node and of the freshest peer, and a part of the reason.
     for (now, own, peer, expected) in [
@@ -136,7 +134,7 @@ fn a_stale_node_is_unready_while_a_peer_is_much_fresher() {
 
 #[test]
 fn a_restarted_node_waits_for_the_leader_of_its_peers() {
-    let mut readiness = ReadinessTracker::new(LIMITS, 10);
+    let mut readiness = ReadinessTracker::new(Timing::default(), 10);
     let mut observed = Observation {
         since_start: Duration::from_secs(500),
         applied: 10,

@@ -77,6 +77,9 @@ pub(crate) fn panic_message(payload: &(dyn Any + Send)) -> &str {
     }
 }
 
+/// Interval at which the periodic tasks of a node check what is due.
+pub(crate) const TICK: Duration = Duration::from_millis(100);
+
 /// Timer of a background loop, which ends when the node stops.
 pub(crate) struct Ticker {
     interval: Interval,

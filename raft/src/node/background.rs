@@ -11,7 +11,7 @@ use crate::election::task::Voter as _;
 use crate::health::audit;
 use crate::health::stall_detector::StallDetector;
 use crate::node::{Inner, compaction, index_cap, leader_tasks};
-use crate::runtime::{Ticker, blocking, panic_message};
+use crate::runtime::{TICK, Ticker, blocking, panic_message};
 use crate::transport::peer_identity::PeerIdentity;
 use crate::transport::peer_table::{POLL_INTERVAL, PeerSample};
 use crate::types::{TypeConfig, current_members};
@@ -28,8 +28,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Interval at which each task checks what is due.
-pub(super) const TICK: Duration = Duration::from_millis(100);
 /// Interval at which the disk history is stored, unless a member has restarted.
 const DISK_HISTORY_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval at which a lasting finding is logged.

@@ -3,8 +3,7 @@
 
 use crate::consensus::instance::Raft;
 use crate::disk::storage::Storage;
-use crate::node::background::TICK;
-use crate::runtime::Ticker;
+use crate::runtime::{TICK, Ticker};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;

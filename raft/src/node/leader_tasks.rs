@@ -5,10 +5,9 @@
 //! A *sweep* removes expired and excess entries. An *audit* makes the nodes compare their states.
 
 use crate::membership::raft_metrics::is_newly_elected;
-use crate::node::background::TICK;
 use crate::node::silent_engines::SilenceDetector;
 use crate::node::{Inner, index_cap};
-use crate::runtime::Ticker;
+use crate::runtime::{TICK, Ticker};
 use crate::state::published::StateSummary;
 use crate::types::LogId;
 use crate::write::path::WritePath;

@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 const WINDOW: Duration = Duration::from_secs(60);
 /// A finding needs at least this many samples that show its problem.
 const MIN_SAMPLES: usize = 10;
-/// Maximum size of [`Traffic::reported_names`].
-const MAX_REPORTED_NAMES: usize = 16_384;
+/// Maximum size of [`Traffic::ever_reported`].
+const MAX_EVER_REPORTED: usize = 16_384;
 /// Gaps are a finding if at least this share of a model's samples with a known block have one.
 const MIN_GAP_SHARE: f64 = 0.05;
 /// Largest difference between the hit rates of the engines and of the lookups that is normal.
@@ -36,8 +36,8 @@ const MAX_STATS_AGE_US: u64 = 30_000_000;
 pub(crate) struct Traffic {
     samples: Vec<Sample>,
     /// Names that have had a producer. If they have none now, their engines were scaled to zero.
-    reported_names: HashSet<LookupNames>,
-    /// Number of replicas when the names of all engines were last added to `reported_names`.
+    ever_reported: HashSet<LookupNames>,
+    /// Number of replicas when the names of all engines were last added to `ever_reported`.
     replica_count: u64,
     scratch: LookupScratch,
 }
@@ -63,7 +63,7 @@ impl Traffic {
         for sample in &self.samples {
             let LookupNames { tenant, model, .. } = &sample.names;
             let has_moved = sample.gate == Some(Gate::UnknownTenant) && moved_models.contains(model);
-            if self.reported_names.contains(&sample.names) && !has_moved {
+            if self.ever_reported.contains(&sample.names) && !has_moved {
                 let empty = ModelSamples { tenant, model, samples: Vec::new() };
                 models.entry((tenant, model)).or_insert(empty).samples.push(sample);
             } else {
@@ -72,7 +72,7 @@ impl Traffic {
         }
         let models: Vec<_> = models.into_values().collect();
 
-        let mut findings = Vec::from_iter(unknown_names(&unknown, self.samples.len(), view));
+        let mut findings = Vec::from_iter(majority_unknown(&unknown, self.samples.len(), view));
         findings.extend(missing_blocks(&models));
         findings.extend(models.iter().find_map(|model| model.missed_hits(view, now_us, now)));
         findings
@@ -97,15 +97,15 @@ impl Traffic {
 
     /// Records which of the sampled names and prompts the index has by now.
     fn update_from_index(&mut self, view: &View, now_us: u64) {
-        if self.reported_names.len() >= MAX_REPORTED_NAMES {
-            self.reported_names.clear();
+        if self.ever_reported.len() >= MAX_EVER_REPORTED {
+            self.ever_reported.clear();
         }
         if self.replica_count != view.replica_count() {
             self.replica_count = view.replica_count();
             for summary in view.engines() {
                 let Registration { id, info, .. } = summary.engine.registration;
                 let adapter = String::new();
-                self.reported_names.insert(LookupNames {
+                self.ever_reported.insert(LookupNames {
                     tenant: id.tenant,
                     model: id.model,
                     scheme: info.scheme,
@@ -115,8 +115,8 @@ impl Traffic {
         }
         for sample in &mut self.samples {
             let names = sample.names.request();
-            if !self.reported_names.contains(&sample.names) && view.unknown_name(&names).is_none() {
-                self.reported_names.insert(sample.names.clone());
+            if !self.ever_reported.contains(&sample.names) && view.unknown_name(&names).is_none() {
+                self.ever_reported.insert(sample.names.clone());
             }
             let is_in_index = |prefix_hash: &Vec<u8>| {
                 let request = LookupRequest { prefix_hash, ..names };
@@ -128,7 +128,7 @@ impl Traffic {
 }
 
 /// Reports the most frequent of the `unknown` names, if these are the majority of all samples.
-fn unknown_names(unknown: &[&LookupNames], all_samples: usize, view: &View) -> Option<Finding> {
+fn majority_unknown(unknown: &[&LookupNames], all_samples: usize, view: &View) -> Option<Finding> {
     if unknown.len() < MIN_SAMPLES || unknown.len() <= all_samples / 2 {
         return None;
     }

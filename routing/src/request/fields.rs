@@ -203,11 +203,9 @@ mod tests {
     #[test]
     fn messages_that_are_not_safe_to_parse_leave_the_other_fields() {
         let deep = format!("{}{}", "[".repeat(200), "]".repeat(200));
-        for messages in [&*deep, r#"[{"$serde_json::private::RawValue": "1"}]"#] {
-            let body = format!(r#"{{"messages": {messages}, "model": "m"}}"#);
-            let mut fields = Fields::new(body.as_bytes(), None).unwrap();
-            assert_eq!((fields.list("messages"), fields.get("model")), (Err(Invalid), Ok(Some("m".to_owned()))));
-        }
+        let body = format!(r#"{{"messages": {deep}, "model": "m"}}"#);
+        let mut fields = Fields::new(body.as_bytes(), None).unwrap();
+        assert_eq!((fields.list("messages"), fields.get("model")), (Err(Invalid), Ok(Some("m".to_owned()))));
     }
 
     #[test]

@@ -48,7 +48,8 @@ fn json_within_a_text_is_not_parsed_without_limits() {
     let api = |message: &str| parse(format!(r#"{{"messages": [{message}]}}"#).into(), Api::Chat, None).unwrap().api;
     for key in ["$serde_json::private::RawValue", r"\u0024serde\u005fjson::private::RawValue"] {
         let object = format!(r#"{{"{key}" : "[]"}}"#);
-        assert_eq!(api(&format!(r#"{{"role": "user", "content": {object}}}"#)), Api::Unknown);
+        let body = format!(r#"{{"messages": [{{"role": "user", "content": {object}}}]}}"#);
+        assert!(parse(body.into(), Api::Chat, None).is_none());
         let calls = json!({"role": "assistant", "tool_calls": [{"function": {"arguments": object}}]});
         assert_eq!(api(&calls.to_string()), Api::Unknown);
         assert_eq!(api(&json!({"role": "user", "content": object}).to_string()), Api::Chat, "it may be talked about");

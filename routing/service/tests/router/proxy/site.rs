@@ -138,7 +138,7 @@ impl Site {
     ) -> JoinHandle<Response> {
         // The engines tell the requests of the test from those of the node by this header.
         let request = Request::builder().method(method).uri(path).header("x-test", "1");
-        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, value.as_bytes()));
         let (proxy, request) = (self.server.bound.extension["proxy"].into(), request.body(body.into()).unwrap());
         tokio::spawn(async move { StreamingClient::default().send(&proxy, request).await.unwrap() })
     }

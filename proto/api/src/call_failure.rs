@@ -7,10 +7,8 @@ use std::io;
 use std::sync::Arc;
 use tonic::{Code, ConnectError, Status, TimeoutExpired};
 
-/// Message of tonic's server when the caller's deadline has passed. The code is CANCELLED.
-const SERVER_TIMEOUT: &str = "Timeout expired";
-
-// Parts of error messages. This crate doesn't depend on rustls or hyper, so it can't match their error types.
+// Parts of error messages, which only select the advice in a description. This crate doesn't depend on rustls or hyper,
+// so it can't match their error types.
 const NOT_TLS: &str = "corrupt message";
 const UNKNOWN_SERVER_CA: &str = "UnknownIssuer";
 const TIMED_OUT: &str = "timed out";
@@ -76,7 +74,8 @@ impl CallFailure {
             return Self::Broken(innermost_message());
         }
         match status.code() {
-            Code::Cancelled if status.message() == SERVER_TIMEOUT => Self::Deadline,
+            // tonic's server cancels a call at the caller's deadline. A node cancels no other call that is awaited.
+            Code::Cancelled => Self::Deadline,
             Code::Unimplemented if status.message().is_empty() => Self::UnknownCall,
             code => Self::Answered { code, message: status.message().to_owned() },
         }
@@ -174,8 +173,7 @@ mod tests {
         let rows = [
             (deadline_exceeded(), "did not answer before the deadline"),
             (Status::from_error(Box::new(TimeoutExpired(()))), "did not answer before the deadline"),
-            (Status::cancelled(SERVER_TIMEOUT), "did not answer before the deadline"),
-            (Status::cancelled("not now"), "answered Cancelled: not now"),
+            (Status::cancelled("in any words"), "did not answer before the deadline"),
             (Status::from_error(Box::new(ConnectError(refused.into()))), "can't be reached: nobody listens"),
             (Status::from_error(Box::new(ConnectError(not_tls.into()))), "can't be reached: it does not speak TLS"),
             (

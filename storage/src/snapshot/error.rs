@@ -112,7 +112,7 @@ pub enum SledError {
     #[error(transparent)]
     Failed(sled::Error),
     #[error("a panic: {message}")]
-    Panicked { message: String },
+    Panicked { message: String, is_disk_full: bool },
 }
 
 impl SledError {
@@ -130,14 +130,13 @@ impl SledError {
         match self {
             SledError::Failed(sled::Error::Io(error)) => kind_of(error) == FailureKind::DiskFull,
             SledError::Failed(_) => false,
-            // If sled panics over an I/O error, only the text of the error is left.
-            SledError::Panicked { message } => message.contains("StorageFull") || message.contains("No space left"),
+            SledError::Panicked { is_disk_full, .. } => *is_disk_full,
         }
     }
 
-    /// Returns true if another handle holds the lock of the database. sled has no error kind for this case.
+    /// Returns true if another handle holds the lock of the database. sled returns no other error of this kind.
     pub(super) fn is_locked(&self) -> bool {
-        self.to_string().contains("could not acquire lock")
+        matches!(self, SledError::Failed(sled::Error::Io(error)) if error.kind() == io::ErrorKind::Other)
     }
 }
 
@@ -182,7 +181,7 @@ mod tests {
     #[test]
     fn a_held_lock_or_a_lack_of_resources_is_not_damage() {
         for (cause, is_damage) in [
-            (io::Error::other("could not acquire lock on db"), false),
+            (io::Error::other("the lock is held"), false),
             (io::Error::from(Errno::MFILE), false),
             (io::Error::from(Errno::ACCESS), false),
             (io::Error::from(Errno::IO), true),

@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, flock};
 
+use crate::data_dir::disk_free_bytes;
 use crate::failure::panic_text;
 use crate::snapshot::error::{Damage, SledError, SnapshotError};
 use crate::snapshot::frames::CHUNK_BYTES;
@@ -43,6 +44,8 @@ const CHUNKS_PER_READ: usize = 64;
 const KEYS_AHEAD: usize = 18;
 /// Number of epochs after which sled frees what was replaced.
 const EPOCHS_UNTIL_FREED: usize = 2;
+/// Free space below which a panic of sled is attributed to a full disk. sled writes segments of 512 KiB.
+const FULL_DISK_BYTES: u64 = 1 << 20;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// File of sled that holds the data and the lock.
@@ -266,7 +269,10 @@ fn run_sled<T>(
     let source = match catch_unwind(AssertUnwindSafe(work)) {
         Ok(Ok(value)) => return Ok(value),
         Ok(Err(error)) => SledError::Failed(error),
-        Err(payload) => SledError::Panicked { message: panic_text(payload.as_ref()) },
+        Err(payload) => {
+            let is_disk_full = disk_free_bytes(path).is_ok_and(|free| free < FULL_DISK_BYTES);
+            SledError::Panicked { message: panic_text(payload.as_ref()), is_disk_full }
+        }
     };
     Err(SnapshotError::Database { path: path.to_owned(), operation, source })
 }

@@ -10,8 +10,6 @@ use tokio::time::{Instant, timeout_at};
 
 /// Default time limit of a stop.
 pub const NODE_STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval at which a stopped node checks whether its snapshots are still in use.
-const SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The time from the start of the stop by which each phase must end. Time that a phase doesn't use goes to the next.
 /// Closing the log has no limit, because it must wait for the sync.
@@ -68,9 +66,9 @@ impl Node {
         if !context.stopped.is_cancelled() {
             self.stop().await;
         }
-        while !storage.snapshots.try_close() {
-            tokio::time::sleep(SNAPSHOT_POLL_INTERVAL).await;
-        }
+        // This is a separate task, so that the directory stays locked if the caller gives up during the wait.
+        let snapshots = storage.snapshots.clone();
+        tokio::task::spawn_blocking(move || snapshots.close()).await?;
         let log = storage.log.store();
         let bootstrap_state = membership.bootstrap_state.clone();
         let release = move || -> Result<(), ReleaseError> {

@@ -11,6 +11,7 @@ use crate::snapshot::error::{Damage, SnapshotError};
 use crate::snapshot::frames::FrameReader;
 use crate::snapshot::manifest::{SLED_DIR_NAME, SnapshotManifest, StoredManifest};
 use crate::snapshot::sled_db::{ChunkReader, SledDb};
+use crate::snapshot::users::{UserGuard, Users};
 
 /// A complete snapshot on disk. Its directory is not deleted while a reference to it exists.
 pub struct Generation {
@@ -18,12 +19,19 @@ pub struct Generation {
     stored: StoredManifest,
     /// Database, open while it has readers.
     db: Mutex<Weak<SledDb>>,
+    pub(super) readers: Arc<Users>,
     delete_on_drop: AtomicBool,
 }
 
 impl Generation {
     pub(super) fn new(path: PathBuf, stored: StoredManifest) -> Generation {
-        Generation { path, stored, db: Mutex::new(Weak::new()), delete_on_drop: AtomicBool::new(false) }
+        Generation {
+            path,
+            stored,
+            db: Mutex::default(),
+            readers: Arc::default(),
+            delete_on_drop: AtomicBool::new(false),
+        }
     }
 
     /// Returns the manifest.
@@ -52,8 +60,15 @@ impl Generation {
     /// # Errors
     /// The database can't be opened.
     pub fn records(self: &Arc<Self>) -> Result<SnapshotRecords, SnapshotError> {
+        let reader = self.readers.enter();
         let chunks = self.open_db()?.chunks();
-        Ok(SnapshotRecords { chunks, frames: FrameReader::default(), has_ended: false, generation: self.clone() })
+        Ok(SnapshotRecords {
+            chunks,
+            frames: FrameReader::default(),
+            has_ended: false,
+            generation: self.clone(),
+            _reader: reader,
+        })
     }
 
     /// Returns the database that other readers have open, or opens it.
@@ -65,11 +80,6 @@ impl Generation {
         let db = Arc::new(SledDb::open(&self.path.join(SLED_DIR_NAME))?);
         *shared = Arc::downgrade(&db);
         Ok(db)
-    }
-
-    /// Returns true if the database is open, or a reader is opening it. Never blocks.
-    pub(super) fn has_readers(&self) -> bool {
-        self.db.try_lock().is_none_or(|db| db.strong_count() > 0)
     }
 
     pub(super) fn stored_manifest(&self) -> &StoredManifest {
@@ -106,6 +116,7 @@ pub struct SnapshotRecords {
     /// Set after the last record or the first error.
     has_ended: bool,
     generation: Arc<Generation>,
+    _reader: UserGuard,
 }
 
 impl SnapshotRecords {

@@ -20,6 +20,7 @@ mod generation;
 mod manifest;
 mod sled_db;
 mod store;
+mod users;
 mod writer;
 
 #[cfg(test)]

@@ -12,13 +12,14 @@ use parking_lot::Mutex;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::atomic_file::sync_dir;
 use crate::codec::CodecError;
 use crate::snapshot::error::SnapshotError;
 use crate::snapshot::generation::Generation;
 use crate::snapshot::manifest::StoredManifest;
+use crate::snapshot::users::{UserGuard, Users};
 
 const KEPT_GENERATIONS: usize = 2;
 const KEPT_DAMAGED: usize = 2;
@@ -36,26 +37,8 @@ pub(super) struct StoreInner {
     dir: PathBuf,
     generations: Mutex<Generations>,
     next_temporary_number: AtomicU64,
-    writers: Mutex<Writers>,
-}
-
-#[derive(Default)]
-struct Writers {
-    /// Set once the store is closing.
-    are_refused: bool,
-    /// Each unfinished generation holds a clone, so the reference count shows whether any exists.
-    token: Arc<()>,
-}
-
-impl Writers {
-    /// Admits a writer, which is active until it drops the token. Returns `None` once the store is closing.
-    fn admit(&self) -> Option<Arc<()>> {
-        if self.are_refused { None } else { Some(Arc::clone(&self.token)) }
-    }
-
-    fn is_any_active(&self) -> bool {
-        Arc::strong_count(&self.token) > 1
-    }
+    writers: Arc<Users>,
+    is_closing: AtomicBool,
 }
 
 struct Generations {
@@ -108,7 +91,8 @@ impl SnapshotStore {
             dir: dir.to_owned(),
             generations: Mutex::new(generations),
             next_temporary_number: AtomicU64::new(1),
-            writers: Mutex::default(),
+            writers: Arc::default(),
+            is_closing: AtomicBool::new(false),
         };
         SnapshotStore { inner: Arc::new(inner) }
     }
@@ -123,11 +107,13 @@ impl SnapshotStore {
         })
     }
 
-    /// Refuses new generations from now on, whatever the result. Returns true once none is being written or read.
-    pub fn try_close(&self) -> bool {
-        let mut writers = self.inner.writers.lock();
-        writers.are_refused = true;
-        !writers.is_any_active() && !self.generations().iter().any(|generation| generation.has_readers())
+    /// Refuses new generations from now on, and blocks until none is being written or read.
+    pub fn close(&self) {
+        self.inner.is_closing.store(true, Ordering::SeqCst);
+        self.inner.writers.wait_until_none();
+        for generation in self.generations() {
+            generation.readers.wait_until_none();
+        }
     }
 
     /// Returns the latest generation.
@@ -166,13 +152,15 @@ impl SnapshotStore {
 impl StoreInner {
     /// Creates an empty directory for a new generation.
     pub(super) fn create_temporary_dir(&self) -> Result<TemporaryDir, SnapshotError> {
-        let Some(writer_token) = self.writers.lock().admit() else {
+        // The writer is counted first, so that a concurrent `close` either refuses it or waits for it.
+        let writer = self.writers.enter();
+        if self.is_closing.load(Ordering::SeqCst) {
             return Err(SnapshotError::StoreClosed { path: self.dir.clone() });
-        };
+        }
         let number = self.next_temporary_number.fetch_add(1, Ordering::Relaxed);
         let path = self.dir.join(numbered_name(TEMPORARY_PREFIX, number));
         fs::create_dir(&path).map_err(SnapshotError::io(&path))?;
-        Ok(TemporaryDir { path, _writer_token: writer_token })
+        Ok(TemporaryDir { path, _writer: writer })
     }
 
     /// Gives a complete and synced directory its final name, and adds it to the generations.
@@ -267,8 +255,7 @@ impl Generations {
 /// A directory with a temporary name. It is deleted on drop, unless it was renamed.
 pub(super) struct TemporaryDir {
     pub path: PathBuf,
-    /// See [`Writers::admit`].
-    _writer_token: Arc<()>,
+    _writer: UserGuard,
 }
 
 impl Drop for TemporaryDir {

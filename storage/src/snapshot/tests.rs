@@ -270,3 +270,18 @@ fn falls_back_after_a_generation_is_set_aside_while_in_use() {
     assert_eq!(read(&store.latest().unwrap()).unwrap(), older);
     assert!(generation.records().is_err(), "sled must not create a new database");
 }
+
+#[test]
+fn closing_refuses_writers_and_waits_for_a_reader() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = SnapshotStore::open(dir.path()).unwrap();
+    take(&store, 1, &records(1, 20));
+    let mut reader = store.latest().unwrap().records().unwrap();
+    std::thread::scope(|scope| {
+        let closing = scope.spawn(|| store.close());
+        while store.begin().is_ok() {}
+        assert!(reader.all(|record| record.is_ok()));
+        assert!(!closing.is_finished());
+        drop(reader);
+    });
+}

@@ -135,6 +135,11 @@ impl Node {
         statuses.filter(|status| status.ready).map(|status| status.start_id).collect()
     }
 
+    /// Waits until the statuses of the peers have next been updated.
+    pub async fn peer_statuses_updated(&self) {
+        self.inner.context.peers.poll_ended.notified().await;
+    }
+
     /// Sets the results of the clients' recent calls, from which this node and its peers make findings.
     pub fn set_call_outcomes(&self, calls: Vec<CallOutcomes>) {
         self.inner.health.outcomes.lock().calls = calls;
@@ -381,9 +386,10 @@ impl Node {
         _ = self.inner.context.unready_reason.subscribe().wait_for(Option::is_none).await;
     }
 
-    /// True while this node refuses writes that another node may accept, for example because it is cut off.
-    pub fn refuses_writes(&self) -> bool {
-        self.inner.write.dispatcher.refusal().is_some()
+    /// Waits until this node has refused writes for `duration` from now on, without interruption. A node refuses writes
+    /// that another node may accept, for example while it is cut off.
+    pub async fn refused_writes_for(&self, duration: Duration) {
+        self.inner.write.dispatcher.refused_for(duration).await;
     }
 
     /// Explains to an operator why this node isn't ready. Returns `None` if it is ready.

@@ -21,6 +21,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// Interval of the requests to each peer.
@@ -40,6 +41,8 @@ pub(crate) struct PeerTable {
     records: Mutex<BTreeMap<String, PeerRecord>>,
     /// Cluster and disk of this node, which each request presents to the peer.
     own_disk: Mutex<Option<OwnDisk>>,
+    /// Notified when each request of a poll has been answered or has failed.
+    pub(crate) poll_ended: Notify,
 }
 
 /// The state that peers check against their [history](super::disk_history) of this node's disk.
@@ -83,7 +86,14 @@ pub(crate) struct PeerSample {
 
 impl PeerTable {
     pub(crate) fn new(dialer: Arc<Dialer>, node_name: String, timing: Timing) -> Self {
-        Self { dialer, node_name, timing, records: Mutex::default(), own_disk: Mutex::default() }
+        Self {
+            dialer,
+            node_name,
+            timing,
+            records: Mutex::default(),
+            own_disk: Mutex::default(),
+            poll_ended: Notify::new(),
+        }
     }
 
     /// Time without an answer after which a peer is down.
@@ -215,6 +225,7 @@ impl PeerTable {
         let own_disk = self.own_disk().filter(|own| !own.disk.is_starting);
         let limit = call_timeout(&self.timing);
         futures::future::join_all(addrs.iter().map(|addr| self.ask_and_record(addr, own_disk, limit))).await;
+        self.poll_ended.notify_waiters();
     }
 }
 

@@ -76,6 +76,17 @@ impl Dispatcher {
         *self.refusal.borrow()
     }
 
+    /// Waits until this node has refused writes for `duration` from now on, without interruption.
+    pub(crate) async fn refused_for(&self, duration: Duration) {
+        let mut refusals = self.refusal.subscribe();
+        loop {
+            _ = refusals.wait_for(Option::is_some).await;
+            if tokio::time::timeout(duration, refusals.wait_for(Option::is_none)).await.is_err() {
+                return;
+            }
+        }
+    }
+
     /// Returns a future that resolves when this node next begins to refuse writes.
     pub(crate) fn next_refusal(&self) -> impl Future<Output = SubmitError> + Send + 'static + use<> {
         let mut refusals = self.refusal.subscribe();

@@ -7,11 +7,8 @@ use crate::grpc::drain::DRAIN_INTERVAL;
 use axum::http::header::{HeaderMap, USER_AGENT};
 use std::ops::Range;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
-/// Time between two checks for a reason to reconnect.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Range of a random factor on `rebalance_delay`, so that the nodes close their connections at different times.
 const JITTER: Range<f64> = 1.0..1.75;
 /// The first check waits for `rebalance_delay` divided by this number, to ignore peers that start with this node.
@@ -38,7 +35,7 @@ impl GrpcContext {
         sleep(delay / START_DELAY_DIVISOR).await;
         let mut ready = self.node.ready_peer_start_ids();
         loop {
-            sleep(CHECK_INTERVAL).await;
+            self.node.peer_statuses_updated().await;
             let before = std::mem::replace(&mut ready, self.node.ready_peer_start_ids());
             if ready.is_subset(&before) {
                 continue;
@@ -53,14 +50,10 @@ impl GrpcContext {
     ///
     /// The first interval lets a load balancer drop failed peers, to which it would otherwise send this node's lookups.
     pub(super) async fn reconnect_while_refusing(&self) {
-        let mut since = Instant::now();
         loop {
-            sleep(CHECK_INTERVAL).await;
-            if !self.node.is_ready() || !self.node.refuses_writes() {
-                since = Instant::now();
-            } else if since.elapsed() >= DRAIN_INTERVAL {
+            self.node.refused_writes_for(DRAIN_INTERVAL).await;
+            if self.node.is_ready() {
                 self.reconnect_stubs("this node refuses writes").await;
-                since = Instant::now();
             }
         }
     }

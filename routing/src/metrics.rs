@@ -11,6 +11,7 @@ use std::fmt;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use strum::{IntoStaticStr, VariantArray};
+use tokio::sync::Notify;
 
 /// Counters with one label, whose values are known in advance.
 type Counters = Family<[(&'static str, &'static str); 1], Counter>;
@@ -37,6 +38,8 @@ pub struct RouterMetrics {
     pulls: Counters,
     pub(crate) pulled_tokens: Counter,
     pub(crate) memory: MemoryMetrics,
+    /// Notifies one waiter when a probe of an engine or the last request of the proxy has ended.
+    pub work_ended: Notify,
 }
 
 /// Metrics of the memory budget for requests. Clones share them.

@@ -136,6 +136,10 @@ impl Extension for RouterService {
         }
     }
 
+    fn upgrade_status_changed(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.router.metrics().work_ended.notified())
+    }
+
     fn updates_for_successor(&self) -> Frames {
         self.router.live().updates_for_successor()
     }

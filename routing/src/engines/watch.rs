@@ -80,6 +80,7 @@ async fn probe(tenant: Arc<Tenant>, engine: Arc<Engine>, client: HttpClient, met
     let was_suspended = engine.condition().is_suspended();
     let phase = engine.features().settings.phase;
     metrics.add(engine.probe(&client, tenant.now_us()).await);
+    metrics.work_ended.notify_one();
     if engine.features().settings.phase != phase {
         tenant.expire_pools();
     }

@@ -62,6 +62,9 @@ pub trait Extension: AdminExtension {
     /// Returns what the old and the new process of an upgrade must know of the extension.
     fn upgrade_status(&self) -> UpgradeStatus;
 
+    /// Waits until the upgrade status may have changed since the previous call. Only one task may wait.
+    fn upgrade_status_changed(&self) -> BoxFuture<'_, ()>;
+
     /// Returns the shared state of this process and all its later updates, for its successor.
     fn updates_for_successor(&self) -> Frames;
 

@@ -8,6 +8,7 @@
 
 use crate::config::Config;
 use crate::config::credentials::Credentials;
+use crate::extension::UpgradeStatus;
 use crate::health::{Readiness, SAMPLE_INTERVAL, wait_for_start};
 use crate::startup::handover::{
     LiveStateWriter, Predecessor, ProcessExit, StartResources, Successor, SuccessorListener, spawn_successor,
@@ -346,35 +347,33 @@ async fn take_over_when_ready(running: &RunningNode, predecessor: Predecessor) -
 
 /// Waits for a limited time until this process has a healthy engine for each model.
 async fn wait_for_models(running: &RunningNode, models: &[String]) -> anyhow::Result<()> {
-    let deadline = Instant::now() + MODELS_TIMEOUT;
-    loop {
-        let served = running.upgrade_status().models;
-        let Some(missing) = models.iter().find(|model| !served.contains(*model)) else { return Ok(()) };
-        if Instant::now() >= deadline {
-            bail!(
-                "the running process serves {missing:?}, but this one has no healthy engine for it: check the \
-                 engines and the engine key in its settings, or remove the model's engines before the upgrade"
-            );
-        }
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
+    let missing_model = |status: UpgradeStatus| models.iter().find(|model| !status.models.contains(*model));
+    running.wait_for_upgrade_status(MODELS_TIMEOUT, |status| missing_model(status).is_none()).await;
+    if let Some(missing) = missing_model(running.upgrade_status()) {
+        bail!(
+            "the running process serves {missing:?}, but this one has no healthy engine for it: check the engines and \
+             the engine key in its settings, or remove the model's engines before the upgrade"
+        );
     }
+    Ok(())
 }
 
 /// Announces the stop, gives a successor time to connect, closes the client ports, and waits for the responses.
 async fn drain_instance(running: &RunningNode, config: &Config, sockets: &RefCell<Sockets>) {
     let timeout = config.stop_timeout();
     running.announce_stop(timeout).await;
-    while config.is_standalone() && should_wait_for_successor(running, timeout) {
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
+    if config.is_standalone() {
+        wait_for_successor(running, timeout).await;
     }
     sockets.borrow_mut().close_client_ports();
     running.drain(timeout).await;
 }
 
-/// True while a stopping node should keep its ports open for a successor: for at most a fifth of `stop_timeout`.
-fn should_wait_for_successor(running: &RunningNode, stop_timeout: Duration) -> bool {
-    let wait = if running.upgrade_status().is_busy { BUSY_SUCCESSOR_WAIT } else { SUCCESSOR_WAIT };
-    running.stopping_for() < wait.min(stop_timeout / 5)
+/// Waits while a stopping node should keep its ports open for a successor: for at most a fifth of `stop_timeout`.
+async fn wait_for_successor(running: &RunningNode, stop_timeout: Duration) {
+    let time_left = |wait: Duration| wait.min(stop_timeout / 5).saturating_sub(running.stopping_for());
+    tokio::time::sleep(time_left(SUCCESSOR_WAIT)).await;
+    running.wait_for_upgrade_status(time_left(BUSY_SUCCESSOR_WAIT), |status| !status.is_busy).await;
 }
 
 /// Blocks until no process has the lock of a data directory, but at most for [`UNLOCK_TIMEOUT`].

@@ -183,6 +183,17 @@ impl RunningNode {
         self.extension.as_deref().map(Extension::upgrade_status).unwrap_or_default()
     }
 
+    /// Waits until the upgrade status meets a condition, but at most for `limit`.
+    pub(super) async fn wait_for_upgrade_status(&self, limit: Duration, is_met: impl Fn(UpgradeStatus) -> bool) {
+        let Some(extension) = &self.extension else { return };
+        let wait = async {
+            while !is_met(extension.upgrade_status()) {
+                extension.upgrade_status_changed().await;
+            }
+        };
+        _ = tokio::time::timeout(limit, wait).await;
+    }
+
     /// Returns the live state of this process and all its later updates, for its successor.
     pub(super) fn updates_for_successor(&self) -> Frames {
         self.live.updates_for_successor(self.extension.as_deref().map(Extension::updates_for_successor))

@@ -6,7 +6,6 @@ use crate::api::proxy::protection::Protection;
 use crate::api::recorder::Recorder;
 use crate::engines::engine::Engine;
 use crate::engines::failures::Blame;
-use crate::metrics::InFlight;
 use crate::router::request::EngineIds;
 use crate::router::route::Route;
 use prefixd_net::tls::ConnectionSlot;
@@ -45,7 +44,6 @@ pub(super) struct Exchange {
     pub(super) suspected_source: Option<Arc<Engine>>,
     pub(super) recorder: Box<Recorder>,
     pub(super) protection: Arc<Protection>,
-    _in_flight: InFlight,
 }
 
 /// An engine that is at fault for its failure if another one answers the request.
@@ -86,8 +84,8 @@ impl Exchange {
         connection: ConnectionSlot,
     ) -> Self {
         recorder.record.tenant = Some(Arc::clone(&call.tenant.name));
+        worker.proxy.router.metrics().proxy_in_flight.inc();
         Self {
-            _in_flight: InFlight::new(&worker.proxy.router.metrics().proxy_in_flight),
             budget: call.tenant.retries.of(call.client.id),
             worker,
             call,
@@ -135,6 +133,11 @@ impl Drop for Exchange {
     fn drop(&mut self) {
         if let Some(delivery) = &self.unanswered {
             self.publish_failure(delivery);
+        }
+        let metrics = self.worker.proxy.router.metrics();
+        metrics.proxy_in_flight.dec();
+        if !metrics.has_proxy_requests() {
+            metrics.work_ended.notify_one();
         }
     }
 }

@@ -23,6 +23,9 @@ jobs:
           - seeds
           - rustdoc
           - chaos
+          - failover
+          - hostile_tenant
+          - round_robin
           - endurance
           - losses
           - elections

@@ -158,7 +158,7 @@ async fn never_serves_an_interrupted_restore() {
     let total = rounds(12, 48);
     for round in 0..total {
         std::fs::remove_dir_all(&data_dir).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_prefixd"));
+        let mut command = Command::new(prefixd_harness::binary());
         let mut process = command.args(restore).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         // The moments of the kills are spread over the time of a whole restore.
         tokio::time::sleep(whole_restore * (2 * round + 1) / (2 * total)).await;

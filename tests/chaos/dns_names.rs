@@ -42,7 +42,7 @@ impl NamedNodes {
         let peers: Vec<String> = (0..NODES).map(|j| format!("n{j}=n{j}.prefixd.test:9091")).collect();
         let log = File::options().create(true).append(true).open(self.root.path().join(format!("n{i}.log"))).unwrap();
         let mut command = Command::new("unshare");
-        command.args(WITH_HOSTS).arg("sh").arg(env!("CARGO_BIN_EXE_prefixd")).arg("serve");
+        command.args(WITH_HOSTS).arg("sh").arg(prefixd_harness::binary()).arg("serve");
         command.env("HOSTS", self.hosts_path()).env_remove("PREFIXD_CONFIG");
         command.args([format!("--node-name=n{i}"), format!("--peers={}", peers.join(","))]);
         command.arg(format!("--data-dir={}", self.root.path().join(format!("n{i}")).display()));

@@ -44,7 +44,9 @@ async fn catches_up_by_snapshot_after_the_log_was_purged() {
     cluster.start().await;
     fill_index(&cluster, if is_long() { 200_000 } else { 20_000 }).await;
     let traffic = Traffic::start(&cluster);
-    let (mut until_ready, mut max_growth, total) = (Durations::default(), 0, rounds(sized(1, 2), 20));
+    // A long run compares percentiles, which need the samples of all rounds.
+    let total = rounds(if is_long() { 20 } else { sized(1, 2) }, 20);
+    let (mut until_ready, mut max_growth) = (Durations::default(), 0);
     // Writes on the leader while the follower is down, and while it catches up.
     let (mut writes_before, mut writes_during) = (Durations::default(), Durations::default());
     for _ in 0..total {

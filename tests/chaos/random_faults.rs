@@ -4,7 +4,7 @@
 use prefixd_harness::cluster::{Cluster, copy_dir};
 use prefixd_harness::command_line::prefixd;
 use prefixd_harness::network::Network;
-use prefixd_harness::options::{is_long, number, seeded_rng};
+use prefixd_harness::options::{seconds, seeded_rng};
 use prefixd_harness::proxy::Proxy;
 use prefixd_harness::shim::{WallClock, library};
 use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
@@ -197,7 +197,7 @@ impl Run {
 async fn random_faults_break_no_invariant() {
     let library = library();
     let (seed, rng) = seeded_rng();
-    let duration = Duration::from_secs(number("PREFIXD_CHAOS_SECONDS").unwrap_or(if is_long() { 3_600 } else { 60 }));
+    let duration = seconds(60, 3_600);
     let flags = ["--snapshot-log-entries=200", "--keep-log-entries=50", "--sweep-interval=5s", NO_EXPIRY];
     let (mut cluster, proxy) = Cluster::with_proxy(NODES as u32, &flags, seed);
     let clocks = cluster.nodes.iter_mut().map(|node| WallClock::install(node, library)).collect();

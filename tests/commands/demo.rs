@@ -22,7 +22,7 @@ fn assert_every_node_finds_every_report(output: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_and_hits_survive_the_kills_and_the_addresses_work() {
-    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_prefixd"));
+    let mut command = tokio::process::Command::new(prefixd_harness::binary());
     let mut demo = command.arg("demo").stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
     let (mut lines, mut output) = (BufReader::new(demo.stdout.take().unwrap()).lines(), String::new());
     while !output.contains("  logs ") {

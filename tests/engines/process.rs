@@ -54,7 +54,7 @@ impl Process {
         assert!(self.child.is_none(), "{} still runs", self.name);
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
         self.log_start = log.metadata().unwrap().len() as usize;
-        let mut command = Command::new(env!("CARGO_BIN_EXE_prefixd"));
+        let mut command = Command::new(prefixd_harness::binary());
         command.args(&self.arguments).stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
         self.child = Some(command.spawn().unwrap());
     }

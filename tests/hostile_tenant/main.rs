@@ -13,7 +13,7 @@ use futures::future::join_all;
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::durations::Durations;
 use prefixd_harness::http::{metric, push_policies};
-use prefixd_harness::options::{is_long, number};
+use prefixd_harness::options::{is_long, seconds};
 use prefixd_harness::producer::Producer;
 use prefixd_proto::inferencecache as wire;
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
@@ -273,7 +273,8 @@ async fn a_hostile_tenant_stays_within_its_limits() {
     cluster.wait("the quotas to be in force", push).await;
     let honest = Producer::new(0);
     honest.report_all(&cluster, 0, 0..HONEST_CHAINS).await;
-    let duration = Duration::from_secs(number("PREFIXD_CHAOS_SECONDS").unwrap_or(if is_long() { 300 } else { 10 }));
+    let min_seconds = if is_long() { 60 } else { 10 };
+    let duration = seconds(min_seconds, 300);
     let mut busy = run_phase(&cluster, &honest, ordinary, duration / 2).await;
     let large = run_phase(&cluster, &honest, hostile, duration).await;
     // The speed of a virtual machine drifts, so half of the baseline comes after the first attack.

@@ -21,7 +21,7 @@ impl Process {
     /// Starts `prefixd` with these arguments. Its output is in the cluster's folder.
     pub fn start(cluster: &Cluster, arguments: &[&str]) -> Self {
         let log = File::options().create(true).append(true).open(cluster.root().join("processes.log")).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_prefixd"));
+        let mut command = Command::new(prefixd_harness::binary());
         command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
         Self(command.spawn().unwrap())
     }

@@ -25,9 +25,9 @@ pub mod shim;
 pub mod small_disks;
 pub mod traffic;
 
-/// Path of the `prefixd` binary. Cargo gives it to the integration tests of the root package.
+/// Path of the binary under test: PREFIXD_BINARY, or the one that Cargo gives to the tests of the root package.
 pub fn binary() -> std::path::PathBuf {
-    std::env::var_os("CARGO_BIN_EXE_prefixd")
-        .expect("CARGO_BIN_EXE_prefixd names the binary; cargo test sets it")
-        .into()
+    let path = std::env::var_os("PREFIXD_BINARY").or_else(|| std::env::var_os("CARGO_BIN_EXE_prefixd"));
+    let path = path.expect("CARGO_BIN_EXE_prefixd names the binary; cargo test sets it");
+    std::path::absolute(path).expect("the path of the binary")
 }

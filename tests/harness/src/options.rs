@@ -4,6 +4,7 @@ use prefixd_test_seeds::{Size, size};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use std::str::FromStr;
+use std::time::Duration;
 
 /// True if PREFIXD_CHAOS is `long`: many rounds, and latencies of lookups are compared.
 pub fn is_long() -> bool {
@@ -16,9 +17,23 @@ pub fn number<T: FromStr>(variable: &str) -> Option<T> {
     Some(text.parse().unwrap_or_else(|_| panic!("{variable} is not a number")))
 }
 
+/// Returns `default`, or in a long run PREFIXD_CHAOS_PERCENT of `long` if that is more.
+pub fn length(default: u32, long: u32) -> u32 {
+    if !is_long() {
+        return default;
+    }
+    let percent: u32 = number("PREFIXD_CHAOS_PERCENT").unwrap_or(100);
+    (long * percent).div_ceil(100).max(default)
+}
+
+/// Duration of a scenario: PREFIXD_CHAOS_SECONDS, or the default of the mode.
+pub fn seconds(default: u32, long: u32) -> Duration {
+    Duration::from_secs(number("PREFIXD_CHAOS_SECONDS").unwrap_or(length(default, long)).into())
+}
+
 /// Number of rounds of a scenario: PREFIXD_CHAOS_ROUNDS, or the default of the mode.
 pub fn rounds(default: u32, long: u32) -> u32 {
-    number("PREFIXD_CHAOS_ROUNDS").unwrap_or(if is_long() { long } else { default })
+    number("PREFIXD_CHAOS_ROUNDS").unwrap_or(length(default, long))
 }
 
 /// Returns the test's seed, and random numbers from it. A seed doesn't repeat what the scheduler decides.

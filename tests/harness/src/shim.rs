@@ -22,7 +22,7 @@ pub fn library() -> &'static Path {
 }
 
 fn build() -> PathBuf {
-    let target = crate::binary().with_file_name(format!("shim-{}.so", std::process::id()));
+    let target = std::env::current_exe().unwrap().with_file_name(format!("shim-{}.so", std::process::id()));
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/src/shim.c");
     let mut command = Command::new("cc");
     command.args(["-shared", "-fPIC", "-O2", "-Wall", "-Werror", "-o"]).arg(&target).arg(source);

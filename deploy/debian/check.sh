@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Installs, reloads, upgrades and removes a Debian package under a real systemd, with requests in flight.
+# The node first runs the index alone, as packaged, and then the router too.
 #
 #   deploy/debian/check.sh PACKAGE      needs root, systemd and curl
 #
@@ -44,6 +45,7 @@ boot() {
 property() { systemctl show --value --property="$1" prefixd; }
 has_replaced() { [ "$(property MainPID)" != "$1" ] && systemctl is-active --quiet prefixd; }
 has_logged() { grep --quiet "$1" /run/prefixd.log; }
+has_proxy() { curl --silent --fail --noproxy '*' http://127.0.0.1:8000/readyz; }
 
 # Streams so many tokens, at 20 per second.
 chat() {
@@ -65,13 +67,25 @@ finish_stream() {
 
 check() {
     local settings=/etc/prefixd/prefixd.toml main load
+    local prefix=(--model llama --blocks 0a01 --block-tokens 64)
     trap 'systemctl status --no-pager prefixd; tail -n 60 /run/prefixd.log' EXIT
     dpkg --install /prefixd.deb
     prefixd simulated-engine --no-sidecar --addr 127.0.0.1:8100 --model m --decode-rate 20 >/dev/null 2>&1 &
     systemctl enable --now prefixd
     systemctl is-enabled --quiet prefixd
-    curl --silent --fail --noproxy '*' http://127.0.0.1:8000/readyz
+    curl --silent --fail --noproxy '*' http://127.0.0.1:8080/readyz
     echo "ok: the node is ready when the start returns"
+
+    prefixd report --replica engine-1 "${prefix[@]}"
+    prefixd lookup --require-match "${prefix[@]}"
+    if has_proxy; then return 1; fi
+    echo "ok: the packaged settings run the index alone"
+
+    sed -i 's/^# proxy_addr/proxy_addr/' $settings
+    systemctl restart prefixd
+    has_proxy
+    prefixd lookup --require-match "${prefix[@]}"
+    echo "ok: a restart adds the router, and keeps the index"
 
     echo 'engines = ["http://127.0.0.1:8100"]' >>$settings
     (umask 077; echo secret >/etc/prefixd/engine-key)

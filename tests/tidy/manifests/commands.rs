@@ -132,6 +132,12 @@ fn the_story_runs_every_section_of_the_runbook() {
     assert!(untested.is_empty(), "story.py has no step {untested:?}");
 }
 
+#[test]
+fn the_debian_package_starts_with_the_defaults_which_run_the_index_alone() {
+    let settings: toml::Table = text("deploy/debian/prefixd.toml").parse().expect("TOML");
+    assert!(settings.is_empty(), "{settings:?}");
+}
+
 /// Writes the files that the secrets of the chart hold.
 fn write_secrets(folder: &std::path::Path) {
     let key = rcgen::generate_simple_self_signed(vec!["prefixd-0.prefixd-nodes".to_owned()]).expect("a certificate");

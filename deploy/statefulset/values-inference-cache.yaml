@@ -8,6 +8,16 @@ service:
     - { name: http, port: 8080, targetPort: http }
     - { name: snapshot, port: 8081, targetPort: internal }
 
+# With a preference for its own zone, a subscriber that reconnects would return to the same node, even if that node is
+# cut off from the others.
+trafficDistribution: ""
+
+# As on the pod of the old server, for a Prometheus without the operator.
+podAnnotations:
+  prometheus.io/scrape: "true"
+  prometheus.io/path: /metrics
+  prometheus.io/port: "8080"
+
 settings:
   # The subscribers report each block only once, so a system prompt expires although the engines keep it.
   PREFIXD_MATCH_RULE: deepest-block

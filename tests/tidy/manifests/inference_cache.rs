@@ -1,7 +1,7 @@
 //! With values-inference-cache.yaml, the chart provides what the other programs of cachebox-project/inference-cache
 //! expect of its server. The names, labels and ports are those of its commit 77e7298.
 
-use super::{at, chart, commands, documents, folder, items, kind_and_name, of_kind, pods, schema};
+use super::{at, chart, commands, documents, folder, items, kind_and_name, of_kind, pods, schema, text};
 use serde_json::{Value, json};
 
 /// Renders the chart with the values file, and with `overrides` on top of it.
@@ -43,6 +43,7 @@ fn one_service_has_all_ports_and_subscribers_connect_from_any_namespace() {
     let ports: Value = ports.iter().map(|port| json!([port["name"], port["port"], port["targetPort"]])).collect();
     assert_eq!(ports, json!([["grpc", 9090, "grpc"], ["http", 8080, "http"], ["snapshot", 8081, "internal"]]));
     assert!(is_selected_by_their_monitor(service));
+    assert!(at(service, "spec/trafficDistribution").is_null(), "a subscriber must be able to reach every node");
 
     let clients = rule(&objects, "ingress", 9090);
     assert_eq!(clients["ports"], json!([{"port": 9090}]));
@@ -87,4 +88,18 @@ fn the_monitoring_of_the_chart_counts_each_node_and_each_entry_once() {
     let recorded = rules.find(|rule| rule["record"] == "inferencecache_index_entries").expect("a recording rule");
     let expression = recorded["expr"].as_str().expect("an expression");
     assert!(expression.starts_with(&format!("max without (instance, pod) ({renamed}{{")), "{expression}");
+}
+
+#[test]
+#[ignore = "needs helm: .ci/install helm"]
+fn the_pods_have_the_annotations_and_the_memory_that_the_guide_names() {
+    let objects = objects(&json!({}));
+    let pod = at(of_kind(&objects, "StatefulSet")[0], "spec/template");
+    let annotations = at(pod, "metadata/annotations");
+    assert_eq!(annotations["prometheus.io/scrape"], "true");
+    assert_eq!(annotations["prometheus.io/port"], "8080");
+
+    let memory = at(pod, "spec/containers/0/resources/limits/memory").as_str().expect("a memory limit");
+    let claim = format!("each with a limit of {}", memory.replace("Gi", " GiB"));
+    assert!(text("docs/index/replace-inference-cache.md").contains(&claim), "the guide doesn't say {claim:?}");
 }

@@ -67,7 +67,8 @@ otlpEndpoint: ""
 # with pools a key of their tenant.
 tenantTokensSecret: ""
 
-# Number of nodes. Lower it by two at a time, and not below three: README.md, "Scale the nodes".
+# Number of nodes. Lower it by two at a time, apart from other changes, and not below three: README.md,
+# "Scale the nodes".
 replicas: 3
 # The index takes up to 40% of the memory limit (docs/size-a-cluster.md), so the memory request defaults to the limit.
 # There is no CPU limit, since a throttled leader misses heartbeats.

@@ -11,10 +11,7 @@ use std::process::Command;
 const BINARY: &str = env!("CARGO_BIN_EXE_prefixd");
 
 /// Parts of commands that are parsed but not run, and why.
-const NOT_RUN: [(&str, &str); 2] = [
-    ("cargo install", "takes minutes, and makes the binary that is tested here"),
-    ("Qwen/Qwen3-0.6B", "needs vLLM and a model"),
-];
+const NOT_RUN: [(&str, &str); 1] = [("Qwen/Qwen3-0.6B", "needs vLLM and a model")];
 
 /// Commands that keep running, and what they print when they are ready.
 const SERVERS: [(&str, &str); 2] = [("prefixd serve", "this node is ready"), ("prefixd dev", "nodes are ready")];
@@ -138,8 +135,33 @@ fn the_examples_of_the_readme_work_and_stop_what_they_start() {
     let press_ctrl_c = "kill -INT $!\nwait $!\n";
     let check_nothing_remains = "test -z \"$(jobs -pr)\"\ntest ! -e example\n";
     let mut page = Page::read(Path::new("README.md"));
+    let builds_again = |block: &CodeBlock| block.text.contains("cargo install") || block.text.contains("--release");
+    assert!(!page.blocks.iter().any(builds_again), "the examples must use the binary of the first command");
     for text in [press_ctrl_c, check_nothing_remains] {
         page.blocks.push(CodeBlock { language: String::new(), text: text.to_owned() });
     }
+    run(&page);
+}
+
+#[test]
+fn the_doctor_commands_of_the_runbook_work_with_tokens() {
+    let mut text = "
+        echo token-of-the-helm-test > test-token
+        echo token-of-the-gateway > gateway.token
+        echo token-of-the-helm-test helm-test > tokens
+        echo token-of-the-gateway acme >> tokens
+        prefixd serve --tenant-token-file tokens
+        prefixd report --token-file gateway.token --tenant acme --replica engine-1 --tokens $(seq -s, 64)
+    "
+    .to_owned();
+    for block in Page::read(Path::new("deploy/statefulset/README.md")).blocks {
+        if block.text.contains("prefixd doctor") && block.text.contains("--token-file") {
+            let (_, in_pod) = block.text.split_once(" -- ").expect("a command in a pod");
+            text += &in_pod.replace("/secrets/tenants/", "");
+        }
+    }
+    assert!(text.contains("prefixd doctor"), "the runbook has no doctor command with a token");
+    let mut page = Page::default();
+    page.blocks.push(CodeBlock { language: String::new(), text });
     run(&page);
 }

@@ -29,4 +29,4 @@ done
 # The rates on the page cover up to a minute.
 sleep 45
 chromium --headless --no-sandbox --user-data-dir="$folder/browser" --hide-scrollbars --virtual-time-budget=1500 \
-    --window-size=1200,1624 --force-device-scale-factor=1.25 --screenshot=docs/index/overview.webp http://127.0.0.1:19002/
+    --window-size=1200,1568 --force-device-scale-factor=1.25 --screenshot=docs/index/overview.webp http://127.0.0.1:19002/

@@ -122,6 +122,7 @@ impl Identity {
 }
 
 /// Returns the implementation of cryptography for all TLS configurations.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, see docs/secure-a-cluster.md")]
 pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -20,6 +20,7 @@ async fn serve_tls(engine: SocketAddr) -> (String, String) {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let key = KeyPair::generate().unwrap();
     let certificate = params.self_signed(&key).unwrap();
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange, see docs/secure-a-cluster.md")]
     let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()

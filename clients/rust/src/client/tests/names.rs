@@ -100,6 +100,7 @@ async fn a_name_that_is_not_expanded_is_one_node() {
 async fn tls_verifies_the_name_and_not_the_address() {
     let ca = TestCa::new();
     let issued = ca.issue(&["nodes.invalid"]);
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange, see docs/secure-a-cluster.md")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let chain = vec![CertificateDer::from_pem_slice(issued.cert.as_bytes()).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(issued.key.as_bytes()).unwrap();

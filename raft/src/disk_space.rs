@@ -6,7 +6,7 @@
 
 use crate::node_status::DiskCondition;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
 use tokio::sync::watch;
 
 /// Maximum size of a log record.
@@ -43,7 +43,7 @@ pub(crate) struct LogFailures {
 pub(crate) struct DiskSpace {
     free_bytes: AtomicU64,
     reserve_bytes: AtomicU64,
-    is_low: AtomicBool,
+    is_low: watch::Sender<bool>,
     log_failures: watch::Sender<LogFailures>,
     /// The number of failures at the time when the log was last reopened. The log is closed while there are more.
     recovered_failures: AtomicU64,
@@ -56,7 +56,7 @@ impl DiskSpace {
         Self {
             free_bytes: AtomicU64::new(NOT_MEASURED),
             reserve_bytes: AtomicU64::new(0),
-            is_low: AtomicBool::new(false),
+            is_low: watch::Sender::new(false),
             log_failures: watch::Sender::default(),
             recovered_failures: AtomicU64::new(0),
             permanent_problem: OnceLock::new(),
@@ -67,18 +67,23 @@ impl DiskSpace {
     pub(crate) fn update(&self, free_bytes: u64, reserve_bytes: u64) -> bool {
         self.free_bytes.store(free_bytes, Relaxed);
         self.reserve_bytes.store(reserve_bytes, Relaxed);
-        let was_low = self.is_low.load(Relaxed);
+        let was_low = self.is_low();
         let is_low = is_below_threshold(was_low, free_bytes, reserve_bytes);
         if was_low == is_low {
             return false;
         }
-        self.is_low.store(is_low, Relaxed);
+        self.is_low.send_replace(is_low);
         true
     }
 
     /// True from when the free space falls below the reserve until it reaches [`resume_free_bytes`].
     pub(crate) fn is_low(&self) -> bool {
-        self.is_low.load(Relaxed)
+        *self.is_low.borrow()
+    }
+
+    /// Waits until [`DiskSpace::is_low`] is true.
+    pub(crate) async fn wait_until_low(&self) {
+        _ = self.is_low.subscribe().wait_for(|is_low| *is_low).await;
     }
 
     /// Records that the log failed on a full disk. Called by the log's thread before anyone else learns of the failure.

@@ -4,7 +4,6 @@ use crate::consensus::instance::{Raft, RunningRaft};
 use crate::member::choose_successor;
 use crate::membership::raft_metrics::matched;
 use crate::membership::state::MembershipState;
-use crate::runtime::Ticker;
 use futures::StreamExt;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -13,13 +12,11 @@ use std::sync::Arc;
 /// Transfers leadership whenever this node leads and its disk is low, until the node stops.
 pub(crate) async fn run(membership: Arc<MembershipState>) {
     let context = &membership.context;
-    let mut ticker = Ticker::new(context.config.timing.heartbeat, &context.stopping);
-    while ticker.tick().await {
-        if context.disk_space.is_low()
-            && let Some(RunningRaft { me, raft }) = context.running_raft()
-        {
+    while context.stopping.run_until_cancelled(context.disk_space.wait_until_low()).await.is_some() {
+        if let Some(RunningRaft { me, raft }) = context.running_raft() {
             hand_off_leadership(&membership, me.node_id, &raft).await;
         }
+        tokio::time::sleep(context.config.timing.heartbeat).await;
     }
 }
 

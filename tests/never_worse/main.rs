@@ -8,6 +8,7 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on says so by panicking")]
 
 mod fleet;
+mod frozen_prefill;
 mod outcome;
 mod plan;
 mod requests;

@@ -1,6 +1,7 @@
 //! What the clients and the engines of a round saw, and the rules by which prefixd is compared with round-robin.
 
 use super::fleet::Engine;
+use super::frozen_prefill::FrozenPrefill;
 use super::plan::Plan;
 use super::setup::{ENGINES, SOURCE, Setup};
 use prefixd_test_simulation::engine::{Counters, Fault};
@@ -23,19 +24,40 @@ pub struct Outcome {
     failures: Vec<String>,
     /// The counters of each engine.
     engines: Vec<Counters>,
+    /// True if a request needed the exception for a [`FrozenPrefill`].
+    pub has_waited_for_frozen_prefill: bool,
 }
 
 impl Outcome {
-    /// Waits for the responses until the deadline, and reads the counters of the engines.
-    pub async fn collect(calls: Vec<Call>, fleet: &[Engine], deadline: Instant) -> Self {
+    /// Waits for the responses until the deadline, and reads the counters of the engines. Only the requests on a
+    /// `frozen` prefill engine get more time.
+    pub async fn collect(
+        calls: Vec<Call>,
+        fleet: &[Engine],
+        deadline: Instant,
+        frozen: Option<&FrozenPrefill>,
+    ) -> Self {
         let mut failures = Vec::new();
+        let mut delayed = Vec::new();
         for (number, mut call) in calls.into_iter().enumerate() {
-            let result = match tokio::time::timeout_at(deadline, &mut call).await {
-                Ok(result) => result.unwrap(),
-                Err(_) => Err("no complete response in time".to_owned()),
-            };
+            let result = result_by(deadline, &mut call).await;
+            if !call.is_finished()
+                && let Some(frozen) = frozen
+                && let Some(step) = frozen.step_of(number)
+            {
+                delayed.push((number, call, frozen, step));
+                continue;
+            }
             call.abort();
             if let Err(failure) = result {
+                failures.push(format!("request {number}: {failure}"));
+            }
+        }
+        let has_waited_for_frozen_prefill = !delayed.is_empty();
+        for (number, mut call, frozen, step) in delayed {
+            let result = result_by(deadline + frozen.max_wait(), &mut call).await;
+            call.abort();
+            if let Err(failure) = frozen.check_retry(step).and(result) {
                 failures.push(format!("request {number}: {failure}"));
             }
         }
@@ -49,7 +71,7 @@ impl Outcome {
             }
             engines.push(counters);
         }
-        Self { failures, engines }
+        Self { failures, engines, has_waited_for_frozen_prefill }
     }
 
     /// Counts the leases again, since the proxy frees some blocks only after its response.
@@ -85,6 +107,14 @@ impl fmt::Display for Outcome {
             self.total(|engine| engine.transfers_completed),
             self.total(|engine| engine.transfers_begun),
         )
+    }
+}
+
+/// Waits for the result of a call until the deadline.
+async fn result_by(deadline: Instant, call: &mut Call) -> Result<(), String> {
+    match tokio::time::timeout_at(deadline, call).await {
+        Ok(result) => result.unwrap(),
+        Err(_) => Err("no complete response in time".to_owned()),
     }
 }
 

@@ -18,7 +18,7 @@ pub const REQUEST_INTERVAL: Duration = Duration::from_millis(160);
 /// Faults and unusual requests begin within this many requests.
 const EARLY_REQUESTS: usize = 24;
 /// Tokens in a second of an ordinary engine.
-const PREFILL_RATE: u32 = 2_000;
+pub const PREFILL_RATE: u32 = 2_000;
 const DECODE_RATE: u32 = 25;
 const CACHE_TOKENS: u64 = 100_000;
 const FEW_SLOTS: usize = 2;

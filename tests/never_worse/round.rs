@@ -1,6 +1,7 @@
 //! Sends the requests and applies the faults of a round, in real or in virtual time.
 
 use super::fleet::Engine;
+use super::frozen_prefill::FrozenPrefill;
 use super::outcome::{Call, Outcome};
 use super::plan::{Plan, REQUEST_INTERVAL};
 use super::requests::Request;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior};
 
 /// Time after the last request of a round at which the clients give up. Only a stalled engine takes that long.
-const PATIENCE: Duration = Duration::from_secs(45);
+pub const PATIENCE: Duration = Duration::from_secs(45);
 /// Time from a failure to the client's repetition of the request.
 const REPEAT_DELAY: Duration = Duration::from_secs(1);
 
@@ -42,9 +43,10 @@ pub async fn play(
     }
 
     let deadline = Instant::now() + PATIENCE;
+    let frozen = FrozenPrefill::find(plan, routed_fleet);
     tokio::join!(
-        Outcome::collect(routed_calls, routed_fleet, deadline),
-        Outcome::collect(plain_calls, plain_fleet, deadline)
+        Outcome::collect(routed_calls, routed_fleet, deadline, frozen.as_ref()),
+        Outcome::collect(plain_calls, plain_fleet, deadline, None)
     )
 }
 

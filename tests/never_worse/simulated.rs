@@ -6,7 +6,7 @@ use super::outcome::{check_transfers, compare};
 use super::plan::Plan;
 use super::round;
 use super::setup::{DRAIN_REQUEST, ENGINES};
-use prefixd_harness::options::{is_long, sized};
+use prefixd_harness::options::{is_long, length, sized};
 use prefixd_net::environment;
 use prefixd_routing::admin::Caller;
 use prefixd_routing::router::AdmissionConfig;
@@ -51,14 +51,19 @@ struct Report {
     trace: Vec<SentRequest>,
     /// The access log of the first node.
     records: Vec<String>,
+    has_waited_for_frozen_prefill: bool,
 }
 
 #[test]
 fn the_proxy_is_never_worse_than_round_robin() {
-    let seeds = seeds(if is_long() { 3_000 } else { sized(scaled(21), 1_000) });
+    let seeds = seeds(if is_long() { length(21, 3_000).into() } else { sized(scaled(21), 1_000) });
     let mut failed_seeds = Vec::new();
+    let mut frozen_prefill_rounds = 0;
     for seed in seeds.clone() {
         let mut report = play(seed);
+        if report.has_waited_for_frozen_prefill {
+            frozen_prefill_rounds += 1;
+        }
         if seed.is_multiple_of(REPEAT_EVERY) && play(seed) != report {
             report.problems.push("a second run differs".to_owned());
         }
@@ -73,8 +78,18 @@ fn the_proxy_is_never_worse_than_round_robin() {
             failed_seeds.push(seed);
         }
     }
-    println!("CHAOS never_worse seeds={seeds:?} problems={}", failed_seeds.len());
+    println!(
+        "CHAOS never_worse seeds={seeds:?} frozen_prefill_rounds={frozen_prefill_rounds} problems={}",
+        failed_seeds.len()
+    );
     assert!(failed_seeds.is_empty(), "set PREFIXD_SEEDS=1 and PREFIXD_SEED to one of {failed_seeds:?}");
+}
+
+#[test]
+fn a_long_prompt_on_a_frozen_prefill_engine_is_retried_within_the_documented_time() {
+    let report = play(1_606_099_177);
+    assert!(report.has_waited_for_frozen_prefill, "the seed no longer has this situation:\n{}", report.outcomes);
+    assert!(report.problems.is_empty(), "{:?}\n{}", report.problems, report.outcomes);
 }
 
 fn play(seed: u64) -> Report {
@@ -173,7 +188,7 @@ async fn simulate(plan: &Plan, conditions: &Conditions) -> Report {
         format!("    {} {conditions:?}\n    prefixd:     {with}\n    round-robin: {without}", plan.description);
     let records = nodes[0].router.journal().latest(usize::MAX);
     let records = records.iter().rev().map(|record| serde_json::to_string(record).unwrap()).collect();
-    Report { problems, outcomes, trace, records }
+    Report { problems, outcomes, trace, records, has_waited_for_frozen_prefill: with.has_waited_for_frozen_prefill }
 }
 
 /// The id of the client's request to which a request belongs, without the suffix of a release.

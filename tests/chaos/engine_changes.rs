@@ -85,3 +85,24 @@ async fn acknowledged_changes_survive_kills_and_a_restore() {
     assert_states(&restored, 0, &expected).await;
     cluster.assert_no_panic();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removal_applies_to_an_engine_that_only_another_node_lists() {
+    let earlier_operations = ["add", "drain", "remove"];
+    let urls = earlier_operations.map(|_| format!("http://{}", reserve_addr()));
+    let mut cluster = Cluster::new(NODES as u32, &[]);
+    cluster.nodes[0].flags.push(format!("--engines={}", urls.join(",")));
+    for node in &mut cluster.nodes[1..] {
+        node.flags.push("--engines=".into());
+    }
+    cluster.start().await;
+    let mut expected = BTreeMap::new();
+    for (operation, url) in earlier_operations.into_iter().zip(urls) {
+        let node = if operation == "add" { 1 } else { 0 };
+        ctl_ok(&cluster, node, &["engine", operation, &url]).await;
+        ctl_ok(&cluster, 1, &["engine", "remove", "--force", &url]).await;
+        expected.insert(url, vec!["removed"]);
+    }
+    cluster.assert_digests_equal().await;
+    assert_states(&cluster, 0, &Expected::new(expected)).await;
+}

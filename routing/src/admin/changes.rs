@@ -32,6 +32,8 @@ pub(super) enum Change<'a> {
     Undrain,
     Remove {
         is_forced: bool,
+        /// True if another node would use the engine unless an override excludes it.
+        is_listed_by_peer: bool,
     },
 }
 
@@ -55,7 +57,7 @@ pub(super) fn apply(fleet: &Fleet, name: &str, change: Change<'_>) -> Result<Vec
             }
         }
         Change::Undrain => edit.return_to_service(|action| matches!(action, Action::Drain { .. }))?,
-        Change::Remove { .. } => edit.remove(),
+        Change::Remove { is_listed_by_peer, .. } => edit.remove(is_listed_by_peer),
     }
     Ok(edit.rows)
 }
@@ -143,7 +145,7 @@ impl<'a> Edit<'a> {
         Ok(())
     }
 
-    fn remove(&mut self) {
+    fn remove(&mut self, is_listed_by_peer: bool) {
         let fleet = self.fleet;
         let is_deleted = |row: &EngineOverride| row.action != Action::Remove && fleet.is_about(row, self.name);
         let is_only_added = |engine: &Arc<Engine>| {
@@ -152,7 +154,7 @@ impl<'a> Edit<'a> {
         };
         let needs_override = fleet.is_configured_url(self.name) || !self.engines().iter().all(is_only_added);
         self.rows.retain(|row| !is_deleted(row));
-        if needs_override {
+        if needs_override || is_listed_by_peer {
             self.push(fleet.durable_name(self.name), Action::Remove);
         } else {
             self.rows.retain(|row| !fleet.is_about(row, self.name));

@@ -117,8 +117,8 @@ impl EngineAdmin {
                 )));
             }
             "drain" => self.drain_when_replaced(&tenant, engine?, &arguments).await?,
-            "undrain" => self.change(&tenant, engine?, Change::Undrain).await?,
-            "remove" => self.change(&tenant, engine?, Change::Remove { is_forced: arguments.force }).await?,
+            "undrain" => self.undrain(&tenant, engine?).await?,
+            "remove" => self.remove(&tenant, engine?, arguments.force).await?,
             _ => self.send(&tenant, &Command::parse(operation, &arguments)?, &arguments).await?,
         };
         let Arguments { engine, pool, wait, .. } = arguments;
@@ -147,6 +147,12 @@ impl EngineAdmin {
     /// for example while one holds back a settings file with which another has restarted.
     pub async fn refusal_for_peer(&self, request: CheckReplacement) -> Option<Refusal> {
         let tenant = self.router.pools().tenant(&request.tenant)?;
+        if request.leaves_no_override {
+            let fleet = self.fleet(&tenant);
+            let has_source = fleet.names.get(&request.engine).iter().any(|engine| fleet.has_other_source(engine));
+            let is_listed = has_source || fleet.is_configured_url(&request.engine);
+            return is_listed.then(Refusal::default);
+        }
         let peer_engines: HashSet<Arc<str>> = request.configured_engines.into_iter().map(Arc::from).collect();
         if tenant.fresh_pools().configured_engines == peer_engines {
             // The peer has already checked these engines.
@@ -168,6 +174,7 @@ impl EngineAdmin {
             tenant: fleet.tenant.name.to_string(),
             engine: name.to_owned(),
             configured_engines: fleet.pools.configured_engines.iter().map(ToString::to_string).collect(),
+            leaves_no_override: false,
         };
         match (self.ask_peers)(request).await {
             Some(refusal) if refusal.is_temporary => Err(AdminError::NotReplaced(refusal.reason)),
@@ -198,9 +205,21 @@ impl EngineAdmin {
         Outcome { engines: fleet.reports(name), findings, results: Vec::new() }
     }
 
-    async fn change(&self, tenant: &Arc<Tenant>, given: &str, change: Change<'_>) -> Result<Outcome, AdminError> {
+    async fn undrain(&self, tenant: &Arc<Tenant>, given: &str) -> Result<Outcome, AdminError> {
         let name = self.current_fleet(tenant).await?.find(given)?;
-        self.commit(tenant, &name, change).await
+        self.commit(tenant, &name, Change::Undrain).await
+    }
+
+    async fn remove(&self, tenant: &Arc<Tenant>, given: &str, is_forced: bool) -> Result<Outcome, AdminError> {
+        let name = self.current_fleet(tenant).await?.find(given)?;
+        let request = CheckReplacement {
+            tenant: tenant.name.to_string(),
+            engine: name.clone(),
+            configured_engines: Vec::new(),
+            leaves_no_override: true,
+        };
+        let is_listed_by_peer = (self.ask_peers)(request).await.is_some();
+        self.commit(tenant, &name, Change::Remove { is_forced, is_listed_by_peer }).await
     }
 
     /// Proposes a change, and retries until it is committed.
@@ -213,7 +232,7 @@ impl EngineAdmin {
             if rows.iter().eq(fleet.rows()) {
                 return Ok(self.describe(tenant, Some(name)));
             }
-            if matches!(change, Change::Drain { is_forced: false, .. } | Change::Remove { is_forced: false }) {
+            if matches!(change, Change::Drain { is_forced: false, .. } | Change::Remove { is_forced: false, .. }) {
                 self.check_replacement(&fleet, name).await?;
             }
             let mut overrides = EngineOverrides { revision: fleet.overrides.revision + 1, rows };

@@ -1,6 +1,6 @@
 //! The errors after which a node can't continue to replicate. See [`crate::Node::failed`].
 
-/// Why a node can't continue to replicate. The variants are the cases that the owner of a node handles differently.
+/// Why a node can't continue to replicate. [`crate::Node::exit_required`] handles the variants differently.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum FatalError {
     /// A background task has panicked with this message. The node's health is unreliable, so the process must end.

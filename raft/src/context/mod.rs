@@ -70,6 +70,8 @@ pub(crate) struct Context {
     pub(crate) stopped: CancellationToken,
     /// The first fatal error. See [`crate::Node::failed`].
     pub(crate) fatal_error: Arc<SetOnce<FatalError>>,
+    /// The first [`FatalError::TaskPanicked`], even if it follows another fatal error.
+    pub(crate) task_panic: SetOnce<FatalError>,
 }
 
 /// Last contact with a leader.
@@ -117,6 +119,7 @@ impl Context {
             stopping: CancellationToken::new(),
             stopped: CancellationToken::new(),
             fatal_error,
+            task_panic: SetOnce::new(),
             config,
         }
     }
@@ -175,10 +178,16 @@ impl Context {
         self.unready_reason.borrow().clone()
     }
 
-    /// Reports a fatal error to the owner of the node, who waits on [`crate::Node::failed`]. Does nothing if an
-    /// error was already reported or the node is stopping.
+    /// Reports a fatal error to the owner of the node, who waits on [`crate::Node::failed`]. Only the first
+    /// error and the first panic are kept. Does nothing if the node is stopping.
     pub(crate) fn fail(&self, why: FatalError) {
-        if self.stopping.is_cancelled() || self.fatal_error.initialized() {
+        if self.stopping.is_cancelled() {
+            return;
+        }
+        if matches!(why, FatalError::TaskPanicked(_)) {
+            _ = self.task_panic.set(why.clone());
+        }
+        if self.fatal_error.initialized() {
             return;
         }
         tracing::error!(why = why.to_string(), "fatal error, this node can't continue to replicate");

@@ -229,7 +229,9 @@ fn update_feature_level(context: &Context, me: &PeerIdentity) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::suite::{PATIENCE, started};
+    use crate::suite::{PATIENCE, config, ready, started};
+    use crate::{Node, NodeConfig};
+    use std::net::TcpListener;
 
     async fn panicking_task() {
         panic!("a bug");
@@ -241,6 +243,25 @@ mod tests {
         let node = started(dir.path()).await;
         spawn_essential(node.inner.context.clone(), panicking_task().boxed());
         let error = tokio::time::timeout(PATIENCE, node.failed()).await.expect("the node did not fail");
+        assert_eq!(error.to_string(), "a background task panicked: a bug");
+        node.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_standalone_node_survives_a_failed_disk_but_not_a_later_panic() {
+        let dir = tempfile::tempdir().expect("no temporary directory");
+        let config = NodeConfig { standalone: true, ..config(dir.path()) };
+        let listener = TcpListener::bind("127.0.0.1:0").expect("no free port");
+        let node = Node::start(config, listener).await.expect("the node did not start");
+        ready(&node).await;
+        let context = &node.inner.context;
+
+        context.fail(FatalError::Other("an I/O error".into()));
+        assert!(node.exit_required().now_or_never().is_none());
+        assert!(context.disk_space.has_failed());
+
+        spawn_essential(context.clone(), panicking_task().boxed());
+        let error = tokio::time::timeout(PATIENCE, node.exit_required()).await.expect("the panic was ignored");
         assert_eq!(error.to_string(), "a background task panicked: a bug");
         node.stop().await;
     }

@@ -350,8 +350,7 @@ impl Node {
         self.published().latest_digest()
     }
 
-    /// Waits for a fatal error. The process must then end, or call
-    /// [`Node::mark_disk_failed_after_fatal_error`].
+    /// Waits for the first fatal error, after which the node can't replicate.
     pub async fn failed(&self) -> FatalError {
         self.inner.context.fatal_error.wait().await.clone()
     }
@@ -365,9 +364,16 @@ impl Node {
         }
     }
 
-    /// True if [`crate::NodeConfig::standalone`] is set, and no other node has joined this one.
-    pub fn is_standalone(&self) -> bool {
-        self.inner.context.is_standalone()
+    /// Waits for an error that must end the process. On a [standalone](crate::NodeConfig::standalone) node, only the
+    /// panic of a task is such an error. After any other, this method marks the disk as failed, and keeps waiting.
+    pub async fn exit_required(&self) -> FatalError {
+        let context = &self.inner.context;
+        let error = self.failed().await;
+        if !context.is_standalone() || matches!(error, FatalError::TaskPanicked(_)) {
+            return error;
+        }
+        self.mark_disk_failed_after_fatal_error();
+        context.task_panic.wait().await.clone()
     }
 
     /// True while the index can't be updated, because the disk is low on space, has failed, or is stalled.

@@ -18,10 +18,9 @@ use crate::startup::host::StartExtension;
 use crate::startup::listeners::{BoundAddrs, Listeners, Sockets};
 use crate::startup::run::RunningNode;
 use crate::startup::systemd;
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, bail};
 use futures::future::LocalBoxFuture;
 use prefixd_net::error_chain;
-use prefixd_raft::{FatalError, Node};
 use prefixd_storage::{DataDir, DataDirError};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::cell::RefCell;
@@ -163,7 +162,7 @@ impl<'a> Process<'a> {
                     self.drain().await;
                     break;
                 }
-                error = fatal_failure(&node) => return Err(error),
+                error = node.exit_required() => return Err(error.into()),
                 error = self.running.server_ended() => return Err(error),
                 lost_voters = node.recovery_requested() => self.recover(&lost_voters, stop).await?,
                 () = node.rejoin_required() => self.rejoin(stop).await?,
@@ -387,16 +386,6 @@ fn wait_until_unlocked(data_dir: PathBuf) {
             return;
         }
     }
-}
-
-/// Waits for a failure of the node that ends the process. A standalone node continues to serve without its disk.
-async fn fatal_failure(node: &Node) -> anyhow::Error {
-    let failure = node.failed().await;
-    if !node.is_standalone() || matches!(failure, FatalError::TaskPanicked(_)) {
-        return anyhow!(failure);
-    }
-    node.mark_disk_failed_after_fatal_error();
-    std::future::pending().await
 }
 
 /// Returns a token that the first SIGTERM or SIGINT cancels. The second one ends the process.

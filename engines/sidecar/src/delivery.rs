@@ -24,7 +24,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-/// Maximum time between two heartbeats. New statistics, which come every second, cause one at once.
+/// Maximum time between two heartbeats. New statistics, which come every second, cause one at once. The minimum of
+/// `--replica-timeout` derives from this interval.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1_100);
 /// Pause after a call failed on all nodes.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);

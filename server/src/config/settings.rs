@@ -138,7 +138,7 @@ settings_table! {
         /// of a registered engine do not expire while the engine is active.
         default_ttl: Duration = "30m", parse::duration(ms(1)..=days(36_500));
         /// Time without a report after which a registered engine is no longer recommended; 0 to use --default-ttl. The
-        /// leader's value applies.
+        /// time must be at least 3s, because sidecars send about one heartbeat per second. The leader's value applies.
         replica_timeout: Duration = "30s", parse::duration(ms(0)..=days(1));
         /// Interval at which expired entries are removed.
         sweep_interval: Duration = "60s", parse::duration(ms(100)..=days(1));

@@ -212,6 +212,17 @@ fn rejects_settings_that_contradict_each_other() {
 }
 
 #[test]
+fn the_replica_timeout_must_allow_for_a_lost_heartbeat() {
+    for line in ["--replica-timeout 1s", "--replica-timeout 2999ms", "--replica-timeout 0 --default-ttl 1s"] {
+        let error = error_of(line);
+        assert!(error.contains("--replica-timeout: must be at least 3s"), "{line}: {error}");
+    }
+    for line in ["--replica-timeout 3s", "--replica-timeout 0", "--default-ttl 1s"] {
+        assert!(resolve(line).is_ok(), "{line}");
+    }
+}
+
+#[test]
 fn resolves_defaults_that_depend_on_other_settings() {
     for (line, bootstrap, name) in [
         ("--peers host=h:1,b=h:2", BootstrapMode::Peers, "host"),

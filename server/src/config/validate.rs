@@ -8,6 +8,11 @@ use crate::config::settings::{PortSetting, Settings};
 use prefixd_proto::policy::PolicySource;
 use prefixd_raft::{BootstrapMode, MAX_MEMBERS};
 use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// The heartbeats of sidecars and client libraries are up to 1.1 s apart, and the leader decides after 90% of the
+/// timeout. One lost heartbeat therefore requires 2.45 s, and the remainder allows for delays.
+const MIN_REPLICA_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Settings that are valid as a whole, with the defaults that depend on other settings.
 pub(super) struct ValidSettings {
@@ -69,6 +74,12 @@ fn check_timing(settings: &Settings, problems: &mut Vec<Problem>) {
     }
     if settings.election_max <= settings.election_min {
         problems.push(Problem::new("election_max", "must be longer than --election-min"));
+    }
+    let timeout = if settings.replica_timeout.is_zero() { settings.default_ttl } else { settings.replica_timeout };
+    if timeout < MIN_REPLICA_TIMEOUT {
+        let reason = "must be at least 3s, or 0 with a --default-ttl of at least 3s: sidecars send about one heartbeat \
+                      per second, so healthy engines would time out";
+        problems.push(Problem::new("replica_timeout", reason));
     }
 }
 

@@ -121,7 +121,7 @@ async fn late_and_repeated_reports_change_nothing() {
 
 #[tokio::test]
 async fn a_silent_engine_is_not_recommended_but_keeps_its_entries() {
-    let server = Server::start_with(&[("replica_timeout", "1s")]).await;
+    let server = Server::start_with(&[("replica_timeout", "3s")]).await;
     let mut sidecar = Sidecar::register(&server, 1, true).await;
     sidecar.report(&["a"], &[]).await;
     wait_until("the engine is silent", async || state(&server).await.unwrap().state() == State::Silent).await;
@@ -172,7 +172,7 @@ async fn lookups_see_the_load_although_it_is_not_logged() {
 
 #[tokio::test]
 async fn heartbeats_keep_an_engine_active_only_while_its_reports_arrive() {
-    let server = Server::start_with(&[("replica_timeout", "1s")]).await;
+    let server = Server::start_with(&[("replica_timeout", "3s")]).await;
     let mut sidecar = Sidecar::register(&server, 1, true).await;
     sidecar.report(&["a"], &[]).await;
     let reported_us = state(&server).await.unwrap().last_report_us;

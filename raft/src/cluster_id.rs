@@ -48,6 +48,8 @@ fn recovery_time_ms(id: u128) -> u128 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use prefixd_storage::Identity;
+    use prefixd_test_support::fixtures::releases;
     use rand::SeedableRng;
     use rand::rngs::StdRng;
 
@@ -65,6 +67,19 @@ mod tests {
                 assert_eq!(replaces(id, other), position > other_position, "{position} and {other_position}");
             }
             assert!(!replaces(id, foreign) && !replaces(foreign, id));
+        }
+    }
+
+    #[test]
+    fn recognizes_the_recoveries_of_released_versions() {
+        for release in releases() {
+            let read_id =
+                |file: &str| Identity::read(&release.join(file)).expect(file).expect(file).cluster_id.expect(file);
+            let old = read_id("replaced-identity");
+            let recovered = read_id("data/identity");
+            assert!(!is_recovered(old));
+            assert!(replaces(recovered, old));
+            assert!(!replaces(old, recovered));
         }
     }
 }

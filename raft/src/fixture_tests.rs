@@ -15,7 +15,7 @@ use prefixd_index::delta::{
     Chain, Delta, EngineDelta, EngineLoad, EntryGroup, Event, EventKind, PackedHashes, RemovedHashes, Stats, Update,
 };
 use prefixd_index::engine::{
-    DisplacedEngine, EngineInfo, EngineState, RegisteredEngine, Registration, ReplicaId, SilentEngine,
+    DisplacedEngine, EngineInfo, EngineState, EngineStatus, RegisteredEngine, Registration, ReplicaId, SilentEngine,
 };
 use prefixd_index::overrides::{Action, EngineOverride, EngineOverrides};
 use prefixd_index::period::Period;
@@ -155,7 +155,7 @@ fn meta() -> ClusterMeta {
 }
 
 /// Name and example of each command.
-fn commands() -> [(&'static str, Command); 16] {
+fn commands() -> [(&'static str, Command); 20] {
     let (tenant, model, scheme) = ("acme".to_owned(), "llama".to_owned(), "vllm".to_owned());
     let entry_accesses = EntryAccesses {
         tenant,
@@ -170,6 +170,7 @@ fn commands() -> [(&'static str, Command); 16] {
     let template = |text: Option<&str>| {
         Command::ChangeTemplate(TemplateChange { id: template_id(), text: text.map(str::to_owned) })
     };
+    let restore_step = |number, action| Command::Restore(Box::new(RestoreStep { id: 7, number, action }));
     [
         ("deltas", Command::Deltas(deltas())),
         ("sweep", Command::Sweep),
@@ -186,14 +187,11 @@ fn commands() -> [(&'static str, Command); 16] {
         ("set-template", template(Some("Hello {{ name }}"))),
         ("remove-template", template(None)),
         ("set-engine-overrides", Command::SetEngineOverrides(overrides())),
-        (
-            "restore",
-            Command::Restore(Box::new(RestoreStep {
-                id: 7,
-                number: 0,
-                action: RestoreAction::Begin { previous: Some(5) },
-            })),
-        ),
+        ("restore-begin", restore_step(0, RestoreAction::Begin { previous: Some(5) })),
+        ("restore-engines", restore_step(1, RestoreAction::Engines(engines()))),
+        ("restore-stats", restore_step(2, RestoreAction::Stats(vec![stats_row()]))),
+        ("restore-entries", restore_step(3, RestoreAction::Entries(entry_page()))),
+        ("restore-end", restore_step(4, RestoreAction::End)),
         ("set-entry-weights", Command::SetEntryWeights(weights())),
         (
             "change-tenant",
@@ -204,7 +202,12 @@ fn commands() -> [(&'static str, Command); 16] {
 }
 
 fn overrides() -> EngineOverrides {
-    let actions = [Action::Add { pool: "canary".into() }, Action::Drain { deadline_us: 9 }, Action::Remove];
+    let actions = [
+        Action::Add { pool: "canary".into() },
+        Action::Drain { deadline_us: 9 },
+        Action::Remove,
+        Action::SetRole { role: "prefill".into() },
+    ];
     let row = |action| EngineOverride { tenant: "acme".into(), engine: "http://a:8000".into(), since_us: 8, action };
     EngineOverrides { revision: 7, rows: actions.map(row).into() }
 }
@@ -243,6 +246,42 @@ fn log_formats() -> Vec<Format> {
     formats
 }
 
+fn stats_row() -> StatsRow {
+    let ReplicaId { tenant, model, replica } = registration().id;
+    StatsRow { tenant, model, replica, stats: stats(), payload_us: 5, liveness_us: 6 }
+}
+
+fn entry_page() -> EntryPage {
+    let ReplicaId { tenant, model, replica } = registration().id;
+    let run = EntryRun {
+        replica: 0,
+        partition: 0,
+        last_seen_us: 1_700_000_000_000_000,
+        tier: -1,
+        accesses: 70_000,
+        tokens: 16,
+        step: 16,
+        blocks: 2,
+    };
+    EntryPage {
+        replicas: vec![ReplicaName { tenant, model, replica, cleared: Some(2) }],
+        partitions: vec![PartitionName { scheme: "vllm".into(), adapter: "sql".into() }],
+        runs: vec![run],
+        hashes: hashes(),
+    }
+}
+
+/// Returns an engine with each status.
+fn engines() -> Vec<(RegisteredEngine, EngineState)> {
+    let displaced = Some(DisplacedEngine { address: "http://10.0.0.2:8000".into(), at_us: 6 });
+    let engine = RegisteredEngine { registration: registration(), epoch: 5, registered_us: 7, displaced };
+    let mut engines = Vec::new();
+    for status in [EngineStatus::Active, EngineStatus::Silent, EngineStatus::Leaving] {
+        engines.push((engine.clone(), EngineState { sequence: 9, last_report_us: 8, status }));
+    }
+    engines
+}
+
 /// Name and example of each snapshot record.
 fn snapshot_records() -> Vec<(&'static str, SnapshotRecord)> {
     let totals = Totals {
@@ -264,40 +303,13 @@ fn snapshot_records() -> Vec<(&'static str, SnapshotRecord)> {
         digest: 0xd1 << 120,
         totals,
     };
-    let (tenant, model, replica) = ("acme".to_owned(), "llama".to_owned(), "engine-1".to_owned());
-    let stats = StatsRow {
-        tenant: tenant.clone(),
-        model: model.clone(),
-        replica: replica.clone(),
-        stats: stats(),
-        payload_us: 5,
-        liveness_us: 6,
-    };
-    let run = EntryRun {
-        replica: 0,
-        partition: 0,
-        last_seen_us: 1_700_000_000_000_000,
-        tier: -1,
-        accesses: 70_000,
-        tokens: 16,
-        step: 16,
-        blocks: 2,
-    };
-    let page = EntryPage {
-        replicas: vec![ReplicaName { tenant, model, replica, cleared: Some(2) }],
-        partitions: vec![PartitionName { scheme: "vllm".into(), adapter: "sql".into() }],
-        runs: vec![run],
-        hashes: hashes(),
-    };
-    let displaced = Some(DisplacedEngine { address: "http://10.0.0.2:8000".into(), at_us: 6 });
-    let engine = RegisteredEngine { registration: registration(), epoch: 5, registered_us: 7, displaced };
     vec![
         ("header", SnapshotRecord::Header(header)),
         ("policies", SnapshotRecord::Policies(vec![("acme".into(), policy())])),
         ("quotas", SnapshotRecord::Quotas(vec![("acme".into(), 9)])),
         ("sessions", SnapshotRecord::Sessions(vec![SessionRow { session: 1 << 99, sequence: 4, stamp_us: 5 }])),
-        ("stats", SnapshotRecord::Stats(vec![stats])),
-        ("entries", SnapshotRecord::Entries(page)),
+        ("stats", SnapshotRecord::Stats(vec![stats_row()])),
+        ("entries", SnapshotRecord::Entries(entry_page())),
         ("engine-overrides", SnapshotRecord::EngineOverrides(overrides())),
         (
             "restore",
@@ -310,7 +322,7 @@ fn snapshot_records() -> Vec<(&'static str, SnapshotRecord)> {
             }),
         ),
         ("entry-weights", SnapshotRecord::EntryWeights(weights())),
-        ("engines", SnapshotRecord::Engines(vec![(engine, EngineState { sequence: 9, ..EngineState::default() })])),
+        ("engines", SnapshotRecord::Engines(engines())),
         (
             "templates",
             SnapshotRecord::Templates(vec![Template {

@@ -15,8 +15,9 @@ use std::fs;
 use std::path::Path;
 use tempfile::TempDir;
 
-/// Number of variants that [`Command`] had in the first release.
-const FIRST_COMMAND_KINDS: usize = 11;
+/// Number of variants that [`Command`] had in the first release, without [`Command::SetEntryWeights`]. That command
+/// needs an index that is half full, and is in the recorded logs of the index.
+const FIRST_COMMAND_KINDS: usize = 14;
 /// The protobuf packages from which nothing may be removed.
 const STABLE_PACKAGES: [&str; 2] = ["inferencecache.", "prefixd.engine."];
 

@@ -224,7 +224,8 @@ fn remove_old_files(dir: &Path) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use prefixd_test_support::fixtures::{children, releases};
+    use crate::decode::{Adapter, Attention, Event, Medium, Removed, Stored};
+    use prefixd_test_support::fixtures::{children, examples, releases};
 
     #[test]
     fn replaces_a_damaged_file_but_no_file_of_another_version() {
@@ -253,6 +254,51 @@ mod tests {
             assert_eq!(chains[0].hashes.len(), 25);
             assert_eq!(chains[0].start_tokens, 0);
             assert_eq!(chains[0].tier, 1);
+        }
+    }
+
+    /// Returns the blocks of a hybrid model with an adapter. One block also has a copy in host memory.
+    fn hybrid_map() -> BlockMap {
+        let prompt = Stored {
+            hashes: vec![1, 2, 3],
+            tokens: (0..48).collect(),
+            block_size: 16,
+            adapter: Adapter::Named("sql".into()),
+            attention: Attention::WholePrefix,
+            ..Stored::default()
+        };
+        let window = Stored { group: 1, attention: Attention::Window(32), ..prompt.clone() };
+        let state = Stored { group: 2, attention: Attention::State, ..prompt.clone() };
+        let offloaded = Stored { hashes: vec![1], medium: Medium::Host, ..Stored::default() };
+        let mut map = BlockMap::default();
+        for stored in [prompt, window, state, offloaded] {
+            map.apply(&Event::Stored(stored));
+        }
+        map
+    }
+
+    #[test]
+    fn continues_with_the_hybrid_models_of_released_versions() {
+        let position = Position { number: 7, digest: 8 };
+        let current = Saved { started_at: Some(1.5), position, map: hybrid_map() };
+        let after_removals = |mut map: BlockMap| {
+            map.apply(&Event::Removed(Removed { hashes: vec![3], medium: Medium::Gpu, group: 1 }));
+            map.apply(&Event::Removed(Removed { hashes: vec![1], medium: Medium::Gpu, group: 0 }));
+            map.report_all();
+            map.take_changes(MAX_BYTES)
+        };
+        let expected = after_removals(hybrid_map());
+        assert!(!expected.stored.is_empty());
+
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("example");
+        for example in examples("hybrid.blocks", &codec::encode(MAGIC, VERSION, &current).unwrap()) {
+            fs::write(&path, example).unwrap();
+            let saved = read(&path, MAX_BYTES).unwrap().unwrap();
+            assert_eq!(saved.started_at, current.started_at);
+            assert_eq!(saved.position, position);
+            assert_eq!(saved.map.adapter_name(1), "sql");
+            assert_eq!(after_removals(saved.map), expected);
         }
     }
 }

@@ -3,7 +3,7 @@
 //! records missing ones and never overwrites a file.
 
 use crate::Index;
-use crate::command::StampedCommand;
+use crate::command::{Command, StampedCommand};
 use crate::tests::commands::CommandGenerator;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
@@ -36,6 +36,7 @@ fn record(seed: u64) -> Recorded {
 
 #[test]
 fn recorded_logs_still_give_the_same_digests() {
+    let mut has_weights = false;
     for seed in SEEDS {
         let path = path(seed);
         if std::env::var_os("PREFIXD_RECORD_LOGS").is_some() && !path.exists() {
@@ -47,6 +48,8 @@ fn recorded_logs_still_give_the_same_digests() {
         for (at, (stamped, digest)) in (0..).zip(recorded.commands.iter().zip(&recorded.digests)) {
             index.apply(at, stamped);
             assert_eq!(index.digest(), *digest, "log {seed}, command {at}: {stamped:?}");
+            has_weights |= matches!(stamped.command, Command::SetEntryWeights(_));
         }
     }
+    assert!(has_weights, "the log in tests/fixtures has all other commands, but relies on these logs for the weights");
 }

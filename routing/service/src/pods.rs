@@ -308,6 +308,7 @@ async fn save(path: PathBuf, pods: Arc<FoundPods>, changed: Arc<Notify>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use prefixd_test_support::fixtures::examples;
     use serde_json::json;
 
     #[test]
@@ -323,5 +324,15 @@ mod tests {
         assert_eq!(pod("False", None, Some("10.0.0.1")), None);
         assert_eq!(pod("True", Some("2026-01-01T00:00:00Z"), Some("10.0.0.1")), None);
         assert_eq!(pod("True", None, None), None);
+    }
+
+    #[test]
+    fn reads_the_files_of_released_versions() {
+        let address = "10.0.0.1:8000".parse().unwrap();
+        let engine = PodEngine { address, pod: "vllm-0.01234567".into(), role_label: Some("prefill".into()) };
+        let engines = EnginesBySource::from([("source".to_owned(), vec![engine])]);
+        for example in examples(FILE, &serde_json::to_vec(&engines).unwrap()) {
+            assert_eq!(serde_json::from_slice::<EnginesBySource>(&example).unwrap(), engines);
+        }
     }
 }

@@ -461,4 +461,17 @@ mod tests {
             assert_eq!(entry.estimates.unwrap().round_robin, 400);
         }
     }
+
+    #[test]
+    fn reads_the_comparisons_of_released_versions() {
+        for release in releases() {
+            let comparisons = Comparisons::new(Outbox::new(1 << 20));
+            for frame in live_state_frames(&release) {
+                if let Some(update::Kind::Comparison(json)) = Update::decode(frame.as_slice()).unwrap().kind {
+                    comparisons.hear(&json).unwrap();
+                }
+            }
+            assert_eq!(comparisons.plan().unwrap().baseline.as_str(), "round-robin");
+        }
+    }
 }

@@ -110,6 +110,7 @@ impl WaitingOnNodes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use prefixd_test_support::fixtures::examples;
 
     #[tokio::test(start_paused = true)]
     async fn the_counts_of_another_node_last_until_it_has_none_or_is_silent() {
@@ -133,5 +134,17 @@ mod tests {
         tokio::time::advance(VALIDITY).await;
         peer.set_own(WaitingCounts::default());
         assert_eq!(long_waits(&peer), 0);
+    }
+
+    #[test]
+    fn reads_the_counts_of_released_versions() {
+        let model: Arc<str> = "llama".into();
+        let mut counts = WaitingCounts { node: "n0".into(), started_us: 1, groups: Vec::new() };
+        counts.add(Some(&model), WaitCause::Backlog, LONG_WAIT_US);
+        let current = serde_json::to_string(&counts).unwrap();
+        for example in examples("waiting.json", current.as_bytes()) {
+            let decoded: WaitingCounts = serde_json::from_slice(&example).unwrap();
+            assert_eq!(serde_json::to_string(&decoded).unwrap(), current);
+        }
     }
 }

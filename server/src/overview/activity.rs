@@ -142,6 +142,8 @@ fn rates(traffic: &LastMinute) -> Rates {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::metrics::traffic::ReasonCount;
+    use prefixd_test_support::fixtures::examples;
 
     #[test]
     fn adds_the_rates_and_takes_the_size_from_the_most_current_node() {
@@ -158,5 +160,37 @@ mod tests {
         assert_eq!(index.rates.lookups_per_s, 7.0);
         assert_eq!(index.rates.lookup_p99_us, None);
         assert!(cluster.usage(4).is_none());
+    }
+
+    #[test]
+    fn reads_the_activity_of_released_versions() {
+        let last_hour = LastHour {
+            interval_s: 30,
+            asked: vec![900],
+            matched: vec![800],
+            engines_queried: 700,
+            engines_found: 600,
+            lookups: 50,
+            without_hint: vec![ReasonCount { reason: "no match".into(), count: 10 }],
+            reason_codes: vec![ReasonCount { reason: "PREFIX_MATCH".into(), count: 40 }],
+            lookups_per_s: vec![None, Some(1.5)],
+            reports_per_s: vec![None, Some(2.5)],
+        };
+        let activity = NodeActivity {
+            applied_index: 1,
+            entries: 2,
+            max_entries: 3,
+            index_bytes: 4,
+            snapshot_age_s: Some(5),
+            disk_free_bytes: 6,
+            has_lookups: true,
+            last_minute: LastMinute { lookups_per_s: 1.5, reports_per_s: 2.5, latency: vec![1.0, 0.5] },
+            last_hour,
+        };
+        let current = serde_json::to_string(&activity).unwrap();
+        for example in examples("activity.json", current.as_bytes()) {
+            let decoded: NodeActivity = serde_json::from_slice(&example).unwrap();
+            assert_eq!(serde_json::to_string(&decoded).unwrap(), current);
+        }
     }
 }

@@ -10,6 +10,26 @@ pub fn releases() -> Vec<PathBuf> {
     releases
 }
 
+/// Returns the content of `examples/NAME` of each version that has this file. With `PREFIXD_WRITE_EXAMPLES=1`, first
+/// records `current` as the example of this version, unless it has one.
+pub fn examples(name: &str, current: &[u8]) -> Vec<Vec<u8>> {
+    let is_recording = std::env::var_os("PREFIXD_WRITE_EXAMPLES").is_some();
+    let mut examples = Vec::new();
+    for release in releases() {
+        let directory = release.join("examples");
+        let path = directory.join(name);
+        if is_recording && release.ends_with(env!("CARGO_PKG_VERSION")) && !path.exists() {
+            std::fs::create_dir_all(directory).unwrap();
+            std::fs::write(&path, current).unwrap();
+        }
+        if path.exists() {
+            examples.push(std::fs::read(path).unwrap());
+        }
+    }
+    assert!(!examples.is_empty(), "no version has the example {name}");
+    examples
+}
+
 /// Returns the paths in a directory.
 pub fn children(directory: &Path) -> Vec<PathBuf> {
     directory.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect()

@@ -160,7 +160,7 @@ pub(super) fn read_frames(fd: OwnedFd) -> io::Result<Frames> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use prefixd_test_support::fixtures::{live_state_frames, releases};
+    use prefixd_test_support::fixtures::{examples, live_state_frames, releases};
     use std::fs;
     use tokio::io::AsyncWriteExt;
 
@@ -187,6 +187,14 @@ mod tests {
             drop(writer);
             let frames: Vec<Bytes> = read_frames(reader.into_std().unwrap().into()).unwrap().collect().await;
             assert_eq!(frames, live_state_frames(&release));
+        }
+    }
+
+    #[test]
+    fn reads_the_refusals_of_released_versions() {
+        let refusal = Message::Refused { reason: "the disk is full".into() };
+        for example in examples("handover-refusal.json", &serde_json::to_vec(&refusal).unwrap()) {
+            assert_eq!(serde_json::from_slice::<Message>(&example).unwrap(), refusal);
         }
     }
 }

@@ -41,7 +41,9 @@ async fn assert_states(cluster: &Cluster, node: usize, expected: &Expected) {
     for (url, states) in expected.lock().unwrap().iter() {
         let engine = list["engines"].as_array().unwrap().iter().find(|engine| engine["name"] == **url);
         let state = engine.map_or("absent", |engine| engine["state"].as_str().unwrap()).replace("drained", "draining");
-        assert!(states.contains(&&*state), "{url} is {state} on node {node}, not {states:?}\n{}", cluster.logs());
+        // An added engine that was removed while a node was down stays in the list.
+        let is_expected = states.contains(&&*state) || state == "removed" && states.contains(&"absent");
+        assert!(is_expected, "{url} is {state} on node {node}, not {states:?}\n{}", cluster.logs());
     }
 }
 
@@ -103,6 +105,11 @@ async fn a_removal_applies_to_an_engine_that_only_another_node_lists() {
         ctl_ok(&cluster, 1, &["engine", "remove", "--force", &url]).await;
         expected.insert(url, vec!["removed"]);
     }
+    // A node that doesn't answer may list the engine.
+    cluster.nodes[0].kill();
+    cluster.wait_ready().await;
+    ctl_ok(&cluster, 1, &["engine", "remove", "--force", expected.keys().next().unwrap()]).await;
+    cluster.start().await;
     cluster.assert_digests_equal().await;
     assert_states(&cluster, 0, &Expected::new(expected)).await;
 }

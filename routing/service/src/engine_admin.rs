@@ -41,13 +41,16 @@ async fn answer_peer(admin: Arc<EngineAdmin>, request: CheckReplacement) -> Opti
     Some(refusal.encode_to_vec().into())
 }
 
-/// Asks all peers whether they need an engine. A peer that is down, or doesn't know the call, prevents no change.
+/// Asks all peers whether they need an engine. A peer that doesn't answer prevents no change, but may list the engine,
+/// so a removal must then leave an override.
 async fn first_refusal(node: Node, request: CheckReplacement) -> Option<Refusal> {
     let peers = node.other_members()?.names;
+    let without_answer = request.leaves_no_override.then(Refusal::default);
     let call = Bytes::from(Call { kind: Some(Kind::CheckReplacement(request)) }.encode_to_vec());
     let answers = join_all(peers.keys().map(|peer| timeout(PEER_TIMEOUT, ask_peer(&node, *peer, call.clone())))).await;
     for (name, answer) in peers.values().zip(answers) {
-        if let Ok(Some(refusal)) = answer {
+        let refusal = if let Ok(Ok(refusal)) = answer { refusal } else { without_answer.clone() };
+        if let Some(refusal) = refusal {
             let reason = format!("on {name}, whose settings list other engines, {}", refusal.reason);
             return Some(Refusal { reason, ..refusal });
         }
@@ -55,9 +58,9 @@ async fn first_refusal(node: Node, request: CheckReplacement) -> Option<Refusal>
     None
 }
 
-async fn ask_peer(node: &Node, peer: u64, call: Bytes) -> Option<Refusal> {
-    let mut frames = node.call(peer, call).await.ok()?;
-    Refusal::decode(frames.next().await?).ok()
+async fn ask_peer(node: &Node, peer: u64, call: Bytes) -> anyhow::Result<Option<Refusal>> {
+    let mut frames = node.call(peer, call).await?;
+    Ok(frames.next().await.map(Refusal::decode).transpose()?)
 }
 
 /// Describes a call for the audit log, unless it only reads. Arguments other than names may have secrets.

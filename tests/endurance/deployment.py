@@ -142,8 +142,8 @@ class Cluster:
         for node in self.nodes:
             await eventually(node.check_ready)
 
-    def client(self, right, tenant):
-        return AsyncClient(SERVERS, tenant=tenant, token=self.tokens[right], credentials=client_credentials())
+    def client(self, right, tenant, servers=SERVERS):
+        return AsyncClient(servers, tenant=tenant, token=self.tokens[right], credentials=client_credentials())
 
 
 def client_credentials():

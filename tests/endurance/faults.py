@@ -10,13 +10,14 @@ from engines import SidecarEngine
 
 
 class Faults:
-    """A restart or a recovery would hide a leak, so the first node undergoes them only early in the run."""
+    """A restart would hide a leak, so the first sidecar never restarts, and the first node only in the first two faults."""
 
     def __init__(self, cluster, gateways, durable_reports, seed):
         self.cluster = cluster
         self.nodes = cluster.nodes
         self.lasting_node = cluster.nodes[0]
         self.restartable_nodes = cluster.nodes[1:]
+        self.lasting_engine = gateways[0].engines[0]
         self.gateways = gateways
         self.durable_reports = durable_reports
         self.random = random.Random(seed)
@@ -34,12 +35,13 @@ class Faults:
             self.upgrade_a_node,
             self.renew_the_certificates,
             self.restore_a_backup,
+            self.lose_two_disks,
             self.kill_sidecars,
             self.replace_sidecars,
             self.restart_engines,
             self.lose_events,
         ]
-        early_faults = [self.kill_all_nodes, self.lose_all_disks, self.lose_two_disks, *self.random.sample(faults, 2)]
+        early_faults = [self.kill_all_nodes, self.lose_all_disks]
         yield from self.random.sample(early_faults, len(early_faults))
         while True:
             yield from self.random.sample(faults, len(faults))
@@ -132,14 +134,15 @@ class Faults:
             await check_digests(self.nodes)
             await self.restart(self.restartable_nodes, delete_data=True)
         # The command is refused until the empty nodes respond.
-        await eventually(lambda: self.lasting_node.ctl("recover", "--yes"))
+        await eventually(lambda: self.lasting_node.ctl(f"--timeout={WAIT_SECONDS}", "recover", "--yes"))
 
     def choose_engines(self):
         """Returns one engine for each tenant and kind of producer."""
         chosen = []
         for gateway in self.gateways:
-            for producer in sorted({engine.producer for engine in gateway.engines}):
-                chosen.append(self.random.choice([engine for engine in gateway.engines if engine.producer == producer]))
+            engines = [engine for engine in gateway.engines if engine is not self.lasting_engine]
+            for producer in sorted({engine.producer for engine in engines}):
+                chosen.append(self.random.choice([engine for engine in engines if engine.producer == producer]))
         return chosen
 
     def choose_sidecars(self):

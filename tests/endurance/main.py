@@ -14,14 +14,16 @@ import sys
 import tempfile
 import time
 
+import psutil
 from prefixd import UnavailableError
 
+import resources
 from checks import check_entries, check_processes
 from deployment import Cluster, Failure, eventually
 from engines import MODEL, ContractEngine, Segment, SidecarEngine
 from faults import Faults
-from results import ENTRIES, HEALING_SECONDS, SIDECARS, Fault, Results
-from traffic import DurableReports, Gateway, Watcher
+from results import ENTRIES, HEALING_SECONDS, Fault, Results
+from traffic import DurableReports, Gateway, StallClock, Watcher
 
 # This tenant has most of the entries, and replaces them in about 20 minutes.
 LARGE_TENANT = "large"
@@ -63,8 +65,10 @@ class Run:
         large_engines = [self.sidecar_engine(LARGE_TENANT, large_blocks) for _ in range(LARGE_ENGINES)]
         small_engines = [self.sidecar_engine(SMALL_TENANT, SMALL_ENGINE_BLOCKS) for _ in range(2)]
         small_engines += [self.contract_engine(number) for number in range(3)]
-        large = Gateway(self.cluster.client("lookup", LARGE_TENANT), large_engines, turn_blocks=500)
-        small = Gateway(self.cluster.client("lookup", SMALL_TENANT), small_engines, turn_blocks=6)
+        stall_clock = StallClock()
+        self.spawn(stall_clock.run())
+        large = Gateway(self.cluster.client("lookup", LARGE_TENANT), large_engines, stall_clock, turn_blocks=500)
+        small = Gateway(self.cluster.client("lookup", SMALL_TENANT), small_engines, stall_clock, turn_blocks=6)
         self.gateways = [large, small]
         for gateway in self.gateways:
             await start_warm_engines(gateway)
@@ -75,6 +79,9 @@ class Run:
 
         self.watcher = Watcher(self.cluster.client("lookup", SMALL_TENANT))
         self.spawn(self.watcher.watch())
+        # A node needs more memory while it has a watcher, so the measured node always has one.
+        first_node_client = self.cluster.client("lookup", SMALL_TENANT, f"{self.cluster.nodes[0].host}:9090")
+        self.spawn(Watcher(first_node_client).watch())
         self.durable_reports = DurableReports(self.cluster.client("report", SMALL_TENANT))
         self.spawn(self.durable_reports.report_continuously())
         self.results = Results()
@@ -82,9 +89,11 @@ class Run:
 
     async def sample_continuously(self):
         while True:
-            for node in self.cluster.nodes:
-                self.results.record_resources(node.name, [node])
-            self.results.record_resources(SIDECARS, self.sidecars)
+            for process in [*self.cluster.nodes, self.sidecars[0]]:
+                with contextlib.suppress(OSError, psutil.Error):
+                    use = await asyncio.to_thread(resources.measure, process)
+                    for quantity, value in use.items():
+                        self.results.record(quantity, process.name, value)
             with contextlib.suppress(UnavailableError):
                 states = [await gateway.client.get_cache_state(MODEL) for gateway in self.gateways]
                 self.results.record(ENTRIES, "index", sum(state.total_prefixes for state in states) / 1e6)
@@ -127,14 +136,16 @@ class Run:
         await self.start()
         schedule = Faults(self.cluster, self.gateways, self.durable_reports, seed).schedule()
         await asyncio.sleep(HEALING_SECONDS)
+        if not self.results.series[resources.ALLOCATED]:
+            raise Failure("can't read the heap: the program needs its symbols, and the mimalloc that heap.py describes")
         while self.results.minute() < self.options.minutes:
             await self.play(next(schedule))
 
         late_lookups = [lookup for gateway in self.gateways for lookup in gateway.late_lookups]
         self.results.log(f"{len(self.durable_reports.acknowledged)} reports of the durable producer were acknowledged")
         self.results.check_totals(self.turn_lookups(), late_lookups, self.options.entries)
-        self.results.check_growth(self.cluster.nodes[0].name)
-        self.results.check_growth(SIDECARS)
+        self.results.check_failed_lookups(self.turn_lookups() + late_lookups)
+        self.results.check_leaks(self.cluster.nodes[0].name, self.sidecars[0].name)
         self.results.record_recall(self.turn_lookups())
         self.results.plot("endurance.svg")
         for gateway in self.gateways:
@@ -173,7 +184,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", type=os.path.abspath)
     parser.add_argument("--minutes", type=float, default=120)
-    parser.add_argument("--entries", type=int, default=5_000_000)
+    parser.add_argument("--entries", type=int, default=5_000_000, help="the limits for leaks assume the default")
     options = parser.parse_args()
     seed = int(os.environ.get("PREFIXD_SEED", 0))
     random.seed(seed)

@@ -1,28 +1,25 @@
 """The measurements of a run, their limits, and the plot."""
 
 import collections
-import contextlib
 import dataclasses
-import pathlib
 import statistics
 import time
 
-import psutil
 from matplotlib import pyplot
+
+import resources
+from resources import ALLOCATED, BASELINE_PERIODS, LOG, MIB, OTHER_FILES, PERIOD_MINUTES, RESIDENT
 
 HEALING_SECONDS = 60
 MIN_RECALL = 0.98
 MAX_EXCESS = 0.002
-# The limit for a resource in the last quarter of the run, relative to the third quarter.
-MAX_GROWTH = 1.1
+MAX_FAILED_SHARE = 0.0001
+# If more lookups fail because this program is stalled, the machine is too busy for the run.
+MAX_STALLED_SHARE = 0.002
 PLOT_STEP_SECONDS = 20
 
 RECALL = "recall, %"
 ENTRIES = "entries, millions"
-MEMORY = "memory, MiB"
-OPEN_FILES = "open files"
-DISK = "disk, MiB"
-SIDECARS = "mean of the sidecars"
 
 
 @dataclasses.dataclass
@@ -52,24 +49,13 @@ def by_producer(lookups):
     return sorted(groups.items())
 
 
-def resource_use(process):
-    """Returns the resources that a process uses, or None if it isn't running."""
-    disk_bytes = 0
-    with contextlib.suppress(psutil.Error, FileNotFoundError):
-        for path in pathlib.Path(process.name).rglob("*"):
-            disk_bytes += path.stat().st_blocks * 512
-        running = psutil.Process(process.child.pid)
-        return {MEMORY: running.memory_info().rss / 2**20, OPEN_FILES: running.num_fds(), DISK: disk_bytes / 2**20}
-    return None
-
-
 class Results:
     def __init__(self):
         self.start = time.monotonic()
         self.faults = []
         self.failures = []
         # For each quantity and each subject, such as a node, the values by the minute of the run.
-        self.series = {quantity: collections.defaultdict(dict) for quantity in (RECALL, ENTRIES, MEMORY, OPEN_FILES, DISK)}
+        self.series = {quantity: collections.defaultdict(dict) for quantity in (RECALL, ENTRIES, *resources.QUANTITIES)}
 
     def minute(self, at=None):
         return ((at or time.monotonic()) - self.start) / 60
@@ -81,19 +67,16 @@ class Results:
             self.failures.append(line)
 
     def record(self, quantity, subject, value):
-        self.series[quantity][subject][self.minute()] = value
-
-    def record_resources(self, subject, processes):
-        """Records the mean use of some processes, if all of them are running."""
-        uses = [resource_use(process) for process in processes]
-        if all(uses):
-            for quantity in (MEMORY, OPEN_FILES, DISK):
-                self.record(quantity, subject, statistics.mean(use[quantity] for use in uses))
+        minute = self.minute()
+        self.series[quantity][subject][minute] = value
+        with open("samples.tsv", "a") as file:
+            print(f"{minute:.2f}", subject, quantity, f"{value:.2f}", sep="\t", file=file)
 
     def check_recall(self, lookups):
         """Checks the lookups since the latest fault should have healed."""
         healed_at = self.faults[-1].end + HEALING_SECONDS
-        for producer, group in by_producer(lookup for lookup in lookups if lookup.time >= healed_at):
+        healed = [lookup for lookup in lookups if lookup.time >= healed_at and not lookup.has_failed_in_stall()]
+        for producer, group in by_producer(healed):
             self.log(f"  recall of {producer}: {recall(group):.2%} in {len(group)} lookups", recall(group) >= MIN_RECALL)
 
     def check_totals(self, turn_lookups, late_lookups, min_entries):
@@ -102,23 +85,54 @@ class Results:
         for producer, group in by_producer(turn_lookups):
             healed = self.outside_faults(group)
             self.log(f"recall of {producer}: {recall(healed):.3%}, or {recall(group):.3%} including the faults")
-            self.log(f"  {sum(lookup.has_failed for lookup in healed)} of {len(healed)} lookups failed outside the faults")
         for producer, group in by_producer(self.outside_faults(late_lookups)):
             avoidable = excess([lookup for lookup in group if not lookup.ends_at_lost_eviction])
             self.log(f"excess of {producer}: {excess(group):.3%}")
             self.log(f"  {avoidable:.3%} without the lost evictions that they can't notice", avoidable <= MAX_EXCESS)
 
+    def check_failed_lookups(self, lookups):
+        """Lists the lookups that failed outside the faults, and limits their share."""
+        healed = self.outside_faults(lookups)
+        failed = [lookup for lookup in healed if lookup.error]
+        stalled = sum(lookup.has_failed_in_stall() for lookup in failed)
+        others = len(failed) - stalled
+        self.log(f"{len(failed)} of {len(healed)} lookups failed outside the faults")
+        self.log(f"  {stalled} failed while this program was stalled", stalled <= MAX_STALLED_SHARE * len(healed))
+        self.log(f"  {others} failed for other reasons", others <= MAX_FAILED_SHARE * len(healed))
+        for lookup in failed:
+            durations = f"took {lookup.seconds:.2f} s, stalled for {lookup.stalled_seconds:.2f} s"
+            self.log(f"  at {self.minute(lookup.time):.2f} min, {durations}: {lookup.error}")
+
     def outside_faults(self, lookups):
         return [lookup for lookup in lookups if not any(fault.affects(lookup) for fault in self.faults)]
 
-    def check_growth(self, subject):
-        """Compares the last two quarters of the run by their 90th percentiles, since snapshots make the use oscillate."""
-        quarter = self.minute() / 4
-        for quantity in (MEMORY, OPEN_FILES, DISK):
-            samples = self.series[quantity][subject].items()
-            third = statistics.quantiles([value for minute, value in samples if minute // quarter == 2], n=10)[-1]
-            fourth = statistics.quantiles([value for minute, value in samples if minute // quarter == 3], n=10)[-1]
-            self.log(f"{subject}: {quantity}: {third:.1f}, then {fourth:.1f}", fourth <= MAX_GROWTH * third)
+    def check_leaks(self, node, sidecar):
+        """Checks the resources of a node and a sidecar that have run since the first faults."""
+        if self.minute() < (BASELINE_PERIODS + 1) * PERIOD_MINUTES:
+            self.log("the run is too short to show a leak")
+            return
+        self.check_growth(node, resources.MAX_NODE_GROWTH)
+        self.check_growth(sidecar, resources.MAX_SIDECAR_GROWTH)
+        # A recovery empties the log and deletes a snapshot, so a node's disk use has no baseline.
+        entries = max(self.series[ENTRIES]["index"].values()) * 1e6
+        self.check_limit(node, LOG, resources.MAX_LOG_MIB)
+        self.check_limit(node, OTHER_FILES, resources.MAX_SNAPSHOT_BYTES_PER_ENTRY * entries / MIB)
+
+    def check_growth(self, subject, max_growth):
+        for quantity, growth in max_growth.items():
+            self.check_limit(subject, quantity, self.baseline(subject, quantity) + growth)
+        self.check_limit(subject, RESIDENT, resources.MAX_RESIDENT_PER_ALLOCATED * self.baseline(subject, ALLOCATED))
+
+    def check_limit(self, subject, quantity, limit):
+        medians = self.medians(subject, quantity)
+        values = " ".join(f"{median:.1f}" for median in medians)
+        self.log(f"{subject}: {quantity}: {values}; the limit is {limit:.1f}", max(medians) <= limit)
+
+    def baseline(self, subject, quantity):
+        return max(self.medians(subject, quantity)[:BASELINE_PERIODS])
+
+    def medians(self, subject, quantity):
+        return resources.period_medians(self.series[quantity][subject], self.minute())
 
     def record_recall(self, lookups):
         for producer, group in by_producer(lookup for lookup in lookups if lookup.cached > 0):
@@ -130,7 +144,7 @@ class Results:
 
     def plot(self, path):
         pyplot.rcParams.update({"svg.fonttype": "none", "font.size": 9})
-        figure, panels = pyplot.subplots(len(self.series), sharex=True, figsize=(10, 9), layout="constrained")
+        figure, panels = pyplot.subplots(len(self.series), sharex=True, figsize=(10, 11), layout="constrained")
         for panel, (quantity, subjects) in zip(panels, self.series.items()):
             for subject, values in subjects.items():
                 panel.plot(list(values), list(values.values()), label=subject, linewidth=1)

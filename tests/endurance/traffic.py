@@ -12,6 +12,8 @@ from engines import BLOCK_TOKENS, HASH_BYTES, MODEL, Segment
 
 # The default TTL, less the time that a check may take.
 GUARANTEED_SECONDS = 25 * 60
+# The default of the client.
+LOOKUP_TIMEOUT_SECONDS = 0.5
 
 
 @dataclasses.dataclass(slots=True)
@@ -22,16 +24,42 @@ class Lookup:
     producer: str
     cached: int
     found: int
-    has_failed: bool
     ends_at_lost_eviction: bool
+    error: str | None
+    seconds: float
+    stalled_seconds: float
+
+    def has_failed_in_stall(self):
+        """Returns whether the lookup failed after this program itself had used up half of the timeout."""
+        return self.error is not None and self.stalled_seconds >= LOOKUP_TIMEOUT_SECONDS / 2
+
+
+class StallClock:
+    """Adds up the delays of this program's event loop, during which a client can neither send nor receive."""
+
+    TICK_SECONDS = 0.02
+
+    def __init__(self):
+        self.earlier_seconds = 0
+        self.tick_due_at = time.monotonic()
+
+    def seconds(self):
+        return self.earlier_seconds + max(time.monotonic() - self.tick_due_at, 0)
+
+    async def run(self):
+        while True:
+            self.earlier_seconds = self.seconds()
+            self.tick_due_at = time.monotonic() + self.TICK_SECONDS
+            await asyncio.sleep(self.TICK_SECONDS)
 
 
 class Gateway:
     """Plays the conversations of one tenant. Each turn is looked up, and then computed by the conversation's engine."""
 
-    def __init__(self, client, engines, turn_blocks):
+    def __init__(self, client, engines, stall_clock, turn_blocks):
         self.client = client
         self.engines = engines
+        self.stall_clock = stall_clock
         self.turn_blocks = turn_blocks
         self.system_prompts = [Segment(8), Segment(24)]
         self.finished = collections.deque(maxlen=4000)
@@ -65,11 +93,21 @@ class Gateway:
         for segment in prompt:
             tokens += segment.tokens()
         cached = engine.cached_blocks(prompt)
-        route = await self.client.lookup_route(MODEL, tokens)
+        start = time.monotonic()
+        stalled_before = self.stall_clock.seconds()
+        route = await self.client.lookup_route(MODEL, tokens, timeout=LOOKUP_TIMEOUT_SECONDS)
+        end = time.monotonic()
+        stalled_seconds = self.stall_clock.seconds() - stalled_before
+
+        error = None
+        if route.error is not None:
+            error = str(route.error)
+        elif route.reason == "TIMEOUT":
+            error = f"{route.node} answered TIMEOUT"
         found_tokens = sum(score.matched_tokens for score in route.replicas if score.replica_id == engine.name)
         found = found_tokens // BLOCK_TOKENS
         lost_ends = [segment.first_block + segment.blocks for segment in prompt if segment in engine.lost_evictions]
-        return Lookup(time.monotonic(), engine.producer, cached, found, route.error is not None, found in lost_ends)
+        return Lookup(end, engine.producer, cached, found, found in lost_ends, error, end - start, stalled_seconds)
 
 
 class Watcher:

@@ -1,0 +1,55 @@
+"""The resources that a process uses, and the limits above which it has a leak."""
+
+import collections
+import pathlib
+import statistics
+
+import psutil
+
+import heap
+
+ALLOCATED = "allocated, MiB"
+RESIDENT = "resident, MiB"
+OPEN_FILES = "open files"
+LOG = "Raft log, MiB"
+OTHER_FILES = "other files, MiB"
+QUANTITIES = (ALLOCATED, RESIDENT, OPEN_FILES, LOG, OTHER_FILES)
+MIB = 1 << 20
+# The index uses only half of each block of this size. See CHUNK_LAYOUT in index/src/store/memory.rs.
+INDEX_BLOCK_BYTES = 4 * MIB
+
+# The limits apply to the median of each period, which ignores the peaks of snapshots and recoveries.
+PERIOD_MINUTES = 10
+# All caches fill during the first periods. The highest of their medians is the baseline for the rest of the run.
+BASELINE_PERIODS = 2
+MAX_NODE_GROWTH = {ALLOCATED: 12, OPEN_FILES: 5}
+MAX_SIDECAR_GROWTH = {ALLOCATED: 3, OPEN_FILES: 2, OTHER_FILES: 1}
+MAX_RESIDENT_PER_ALLOCATED = 1.6
+# A node keeps two snapshots, and 128 MiB of log for each. A third snapshot or its log exceeds these limits.
+MAX_LOG_MIB = 3 * 128
+MAX_SNAPSHOT_BYTES_PER_ENTRY = 22
+
+
+def measure(process):
+    """Returns the use of each resource. Raises `OSError` or `psutil.Error` if the process or a file disappears."""
+    running = psutil.Process(process.child.pid)
+    memory = running.memory_info()
+    # The pages of the executable don't count, because the kernel drops them at any time.
+    use = collections.Counter({RESIDENT: (memory.rss - memory.shared) / MIB, OPEN_FILES: running.num_fds()})
+    for path in pathlib.Path(process.name).rglob("*"):
+        quantity = LOG if path.name == "log.redb" else OTHER_FILES
+        use[quantity] += path.stat().st_blocks * 512 / MIB
+    allocated = heap.allocated_bytes(running.pid)
+    if "serve" in process.command:
+        allocated[INDEX_BLOCK_BYTES] /= 2
+    use[ALLOCATED] = allocated.total() / MIB
+    return use
+
+
+def period_medians(samples, minutes):
+    """Returns the median of each complete period. `samples` maps minutes to values."""
+    medians = []
+    for period in range(int(minutes // PERIOD_MINUTES)):
+        values = [value for minute, value in samples.items() if minute // PERIOD_MINUTES == period]
+        medians.append(statistics.median(values))
+    return medians

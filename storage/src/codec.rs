@@ -2,7 +2,7 @@
 //! damaged and newer data is recognized. Its *body* is the value, encoded with bincode 1.3.3.
 //!
 //! Layout, little-endian: magic (4 bytes), version (u16), body length (u32), body, xxh3_64 (u64) of everything before
-//! it.
+//! it. Later versions change only the body, so a wrong checksum always means damage.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use bincode::Options;
 use bytes::Buf;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+use xxhash_rust::xxh3::xxh3_64;
 
 /// First four bytes of an envelope, which name the kind of its value.
 pub type Magic = [u8; 4];
@@ -146,42 +146,14 @@ pub fn envelope_bytes(header: &[u8; HEADER_BYTES]) -> usize {
     body_bytes.saturating_add(OVERHEAD_BYTES)
 }
 
-/// Tells a damaged version field from a later version, for `bytes` whose version is not among `versions`.
-///
-/// Fails if the trailing checksum becomes right when the field is replaced with one of `versions`. A wrong checksum
-/// alone proves nothing, because a later version may have another layout.
-pub(crate) fn check_version_damage(versions: RangeInclusive<u16>, bytes: &[u8]) -> Result<(), ChecksumMismatch> {
-    let Some((content, checksum)) = bytes.split_last_chunk::<CHECKSUM_BYTES>() else { return Ok(()) };
-    let Some(after_version) = content.get(LENGTH_OFFSET..) else { return Ok(()) };
-    let stored = u64::from_le_bytes(*checksum);
-    for version in versions {
-        let mut hasher = Xxh3::new();
-        hasher.update(&content[..VERSION_OFFSET]);
-        hasher.update(&version.to_le_bytes());
-        hasher.update(after_version);
-        if hasher.digest() == stored {
-            return verify_checksum(xxh3_64(content), stored);
-        }
-    }
-    Ok(())
-}
-
-/// Checks the magic and the version at the start of `bytes`, and returns the size of the whole envelope. Unless
-/// `bytes` is the whole envelope, a damaged version is reported as unsupported.
-pub(crate) fn check_header(magic: Magic, versions: RangeInclusive<u16>, bytes: &[u8]) -> Result<usize, CodecError> {
+/// Checks the magic at the start of `bytes`, and returns the size of the whole envelope.
+pub(crate) fn check_header(magic: Magic, bytes: &[u8]) -> Result<usize, CodecError> {
     let torn = || CodecError::Torn { found: bytes.len(), expected: OVERHEAD_BYTES };
     let found = *bytes.first_chunk::<MAGIC_BYTES>().ok_or_else(torn)?;
     if found != magic {
         return Err(CodecError::WrongMagic { found, expected: magic });
     }
     let header = bytes.first_chunk::<HEADER_BYTES>().ok_or_else(torn)?;
-    let version = (&header[VERSION_OFFSET..]).get_u16_le();
-    // The version is checked before length and checksum, because a later version may have another layout.
-    if !versions.contains(&version) {
-        check_version_damage(versions.clone(), bytes)?;
-        let (oldest, newest) = versions.into_inner();
-        return Err(CodecError::UnsupportedVersion { found: version, oldest, newest });
-    }
     Ok(envelope_bytes(header))
 }
 
@@ -195,11 +167,16 @@ pub fn decode_within<T: DeserializeOwned>(
     bytes: &[u8],
     limit: usize,
 ) -> Result<T, CodecError> {
-    let expected = check_header(magic, versions, bytes)?;
+    let expected = check_header(magic, bytes)?;
     if bytes.len() != expected {
         return Err(CodecError::Torn { found: bytes.len(), expected });
     }
     let body = &verify_trailing_checksum(bytes)?[HEADER_BYTES..];
+    let version = (&bytes[VERSION_OFFSET..]).get_u16_le();
+    if !versions.contains(&version) {
+        let (oldest, newest) = versions.into_inner();
+        return Err(CodecError::UnsupportedVersion { found: version, oldest, newest });
+    }
     if body.len() > limit {
         return Err(CodecError::TooLarge { bytes: body.len(), limit });
     }
@@ -299,11 +276,11 @@ mod tests {
     }
 
     #[test]
-    fn distinguishes_a_damaged_version_from_a_later_layout() {
+    fn a_damaged_version_is_not_taken_for_a_later_one() {
         let mut damaged = encode(MAGIC, 2, &1u8).unwrap();
         damaged[VERSION_OFFSET] = 9;
         assert!(matches!(decode::<u8>(MAGIC, 1..=2, &damaged), Err(CodecError::Checksum(_))));
-        let later = b"TEST\x09\x00 a layout without a checksum";
-        assert!(matches!(decode::<u8>(MAGIC, 1..=2, later), Err(CodecError::UnsupportedVersion { found: 9, .. })));
+        damaged[HEADER_BYTES] ^= 1;
+        assert!(matches!(decode::<u8>(MAGIC, 1..=2, &damaged), Err(CodecError::Checksum(_))));
     }
 }

@@ -65,14 +65,7 @@ impl BackupHeader {
             }
             other => BackupError::damaged(path, 0, Damage::Header(other)),
         };
-        if let Err(CodecError::UnsupportedVersion { .. }) = codec::check_header(MAGIC, READABLE_VERSIONS, &bytes) {
-            // The check below needs the whole envelope to tell a damaged version from a later one. A read error is
-            // ignored, because the length means nothing if a later version has changed the layout.
-            let claimed_bytes = bytes.first_chunk::<HEADER_BYTES>().map_or(HEADER_BYTES, codec::envelope_bytes);
-            bytes.resize(claimed_bytes.min(BODY_LIMIT_BYTES + OVERHEAD_BYTES), 0);
-            _ = input.read_exact(&mut bytes[HEADER_BYTES..]);
-        }
-        let envelope_bytes = codec::check_header(MAGIC, READABLE_VERSIONS, &bytes).map_err(to_backup_error)?;
+        let envelope_bytes = codec::check_header(MAGIC, &bytes).map_err(to_backup_error)?;
         let body_bytes = envelope_bytes - OVERHEAD_BYTES;
         if body_bytes > BODY_LIMIT_BYTES {
             return Err(BackupError::damaged(path, 0, Damage::HeaderTooLarge { bytes: body_bytes }));

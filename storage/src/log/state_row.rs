@@ -14,9 +14,7 @@
 
 use bytes::{Buf, BufMut};
 
-use crate::codec::{
-    CodecError, MAGIC_BYTES, Magic, check_version_damage, verify_trailing_checksum, write_trailing_checksum,
-};
+use crate::codec::{CodecError, MAGIC_BYTES, Magic, verify_trailing_checksum, write_trailing_checksum};
 use crate::log::{LogPos, LogState, Vote};
 
 pub(super) const STATE_ROW_BYTES: usize = 112;
@@ -104,16 +102,15 @@ impl StateRow {
         if found != MAGIC {
             return Err(CodecError::WrongMagic { found, expected: MAGIC });
         }
-        // The version is checked before length and checksum, because a later version may have another layout.
-        let version = fields.try_get_u16_le().map_err(|_| torn())?;
-        if version != VERSION {
-            check_version_damage(VERSION..=VERSION, bytes)?;
-            return Err(CodecError::UnsupportedVersion { found: version, oldest: VERSION, newest: VERSION });
-        }
-        if bytes.len() != STATE_ROW_BYTES {
+        // A later version may be longer, but also ends with its checksum.
+        if bytes.len() < STATE_ROW_BYTES {
             return Err(torn());
         }
         verify_trailing_checksum(bytes)?;
+        let version = fields.get_u16_le();
+        if version != VERSION {
+            return Err(CodecError::UnsupportedVersion { found: version, oldest: VERSION, newest: VERSION });
+        }
         let row = StateRow::from_fields(fields);
         // Only one encoding of a state is valid, so that comparing rows is the same as comparing bytes. This also
         // refuses unknown flags.

@@ -113,9 +113,11 @@ impl Identity {
     /// # Errors
     /// An invalid host name.
     pub fn self_signed(host: &str) -> Result<Self, CertificateError> {
-        let created = rcgen::generate_simple_self_signed([host.to_owned()])?;
-        let certificate = created.cert.der().clone();
-        let key = PrivateKeyDer::Pkcs8(created.signing_key.serialize_der().into());
+        // Envoy rejects rcgen's default curve, P-384, unless it is configured for it.
+        let key_pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+        let parameters = rcgen::CertificateParams::new([host.to_owned()])?;
+        let certificate = parameters.self_signed(&key_pair)?.der().clone();
+        let key = PrivateKeyDer::Pkcs8(key_pair.serialize_der().into());
         let period = validity(&certificate)?;
         Ok(Self { not_before: period.start, not_after: period.end, chain: vec![certificate], key })
     }

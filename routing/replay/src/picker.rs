@@ -116,6 +116,7 @@ impl Picker {
             conversation: prompt.conversation as u64 + 1,
             system_prompt_tokens: 0,
             answers: 1,
+            max_answer_tokens: 0,
             claim,
         };
         let peer_tokens = if self.has_pulls { view.best_peer().1 } else { 0 };

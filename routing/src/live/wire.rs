@@ -80,6 +80,7 @@ fn request(request: &Request) -> wire::Request {
         adapter: request.adapter.to_string(),
         conversation: request.conversation,
         answers: request.answers,
+        max_answer_tokens: request.max_answer_tokens,
         system_prompt_tokens: request.system_prompt_tokens,
         claim: Some(claim(&request.claim)),
     }
@@ -162,6 +163,7 @@ pub(super) fn read_request(request: wire::Request) -> Option<Request> {
         adapter: request.adapter.into(),
         conversation: request.conversation,
         answers: request.answers,
+        max_answer_tokens: request.max_answer_tokens,
         system_prompt_tokens: request.system_prompt_tokens,
         claim: read_claim(request.claim?)?,
     })
@@ -338,6 +340,7 @@ mod tests {
                 adapter: "a".into(),
                 conversation: 4,
                 answers: 2,
+                max_answer_tokens: 8,
                 system_prompt_tokens: 2,
                 claim: Claim {
                     has_rivals: true,

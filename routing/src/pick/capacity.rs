@@ -47,6 +47,8 @@ const MAX_ADAPTERS: usize = 1_024;
 pub(super) struct Footprint {
     pub(super) answers: u32,
     prompt_tokens: u32,
+    /// See [`Request::max_answer_tokens`].
+    max_answer_tokens: u32,
     /// Hash of the adapter's name; `None` for the base model.
     adapter: Option<u64>,
 }
@@ -56,6 +58,7 @@ impl Footprint {
         Self {
             answers: request.answers.clamp(1, MAX_ANSWERS),
             prompt_tokens: request.tokens.max(request.claim.tokens).min(MAX_UNPROVEN_TOKENS),
+            max_answer_tokens: request.max_answer_tokens,
             adapter: (!request.adapter.is_empty()).then(|| xxh3_64(request.adapter.as_bytes())),
         }
     }
@@ -92,6 +95,10 @@ pub(super) struct PoolStatistics {
     /// Recent requests, and their prompt tokens.
     requests: DecayingSum<60>,
     prompt_tokens: DecayingSum<60>,
+    /// True once the metrics of any replica have counted tokens.
+    has_counters: bool,
+    /// In a pool without counters, the tokens by which the limits of recent requests are below [`USUAL_ANSWER_TOKENS`].
+    tokens_below_usual: DecayingSum<60>,
     /// Time of the latest request for each adapter.
     adapters: HashMap<u64, u64>,
 }
@@ -119,6 +126,9 @@ impl PoolStatistics {
     pub(super) fn add(&mut self, now_us: u64, request: Footprint) {
         self.requests.add(now_us, 1.0);
         self.prompt_tokens.add(now_us, request.prompt_tokens.into());
+        if !self.has_counters && request.max_answer_tokens > 0 {
+            self.tokens_below_usual.add(now_us, (USUAL_ANSWER_TOKENS - f64::from(request.max_answer_tokens)).max(0.0));
+        }
         if let Some(adapter) = request.adapter
             && (self.adapters.len() < MAX_ADAPTERS || self.adapters.contains_key(&adapter))
         {
@@ -134,7 +144,9 @@ impl PoolStatistics {
     }
 
     pub(super) fn typical(&self, now_us: u64) -> Typical {
-        let generated_tokens = self.generated_tokens.at(now_us) + PRIOR_ANSWERS * USUAL_ANSWER_TOKENS;
+        let mean_below_usual = self.tokens_below_usual.at(now_us) / (self.requests.at(now_us) + PRIOR_ANSWERS);
+        let assumed_tokens = (USUAL_ANSWER_TOKENS - mean_below_usual).max(1.0);
+        let generated_tokens = self.generated_tokens.at(now_us) + PRIOR_ANSWERS * assumed_tokens;
         let answers = self.finished_answers.at(now_us).max(0.0) + PRIOR_ANSWERS;
         Typical {
             step_time: self.step_time,

@@ -189,6 +189,8 @@ pub struct Request {
     pub tokens: u32,
     /// Number of answers that the request asks for, as with `n`; 0 counts as 1.
     pub answers: u32,
+    /// The client's limit for the tokens of an answer; 0 if it has none.
+    pub max_answer_tokens: u32,
     /// Prefixes of the prompt, the shortest first.
     pub prefixes: Arc<[HashedPrefix]>,
     /// How `prefixes` were hashed.

@@ -122,6 +122,7 @@ impl Router {
         let wanted = Request {
             conversation: first.digests.conversation as u64,
             answers: prompt.answers,
+            max_answer_tokens: prompt.max_answer_tokens,
             system_prompt_tokens: identified.system_prompt_tokens(),
             claim: self.claim(resolved, candidates, identified.cache_need(resolved), round),
             ..Request::default()

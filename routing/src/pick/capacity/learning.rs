@@ -53,6 +53,7 @@ impl Capacity {
         if self.reading.is_some_and(|before| before.load.reported_us >= now_us) {
             return;
         }
+        pool.has_counters |= reading.work.is_some();
         let before = self.reading.replace(reading).filter(|before| now_us < before.load.reported_us + MAX_GAP_US);
         let new_answers = std::mem::take(&mut self.new_answers);
         let load_before = before.unwrap_or(reading).load;

@@ -2,7 +2,7 @@ use super::*;
 use crate::pick::input::WorkCounters;
 
 const SECOND: u64 = 1_000_000;
-const REQUEST: Footprint = Footprint { answers: 1, prompt_tokens: 1_000, adapter: None };
+const REQUEST: Footprint = Footprint { answers: 1, prompt_tokens: 1_000, max_answer_tokens: 0, adapter: None };
 
 /// A replica with 100,000 tokens of memory and two places for adapters, which makes 50 steps in a second.
 #[derive(Default)]
@@ -170,4 +170,17 @@ fn the_metrics_of_several_engines_show_no_speed() {
         replica.run(3, 10, 0, 0.0);
     }
     assert_eq!(replica.capacity.pace(&replica.statistics.typical(replica.now_us)), None);
+}
+
+#[test]
+fn without_counters_the_limits_of_requests_shorten_the_assumed_answer() {
+    for (has_counters, max_answer_tokens, expected) in
+        [(false, 8, 10.0), (false, 0, 256.0), (false, 4_000, 256.0), (true, 8, 256.0)]
+    {
+        let mut pool = PoolStatistics { has_counters, ..PoolStatistics::default() };
+        for _ in 0..246 {
+            pool.add(0, Footprint { max_answer_tokens, ..REQUEST });
+        }
+        assert_eq!(pool.typical(0).answer_tokens.round(), expected);
+    }
 }

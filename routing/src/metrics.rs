@@ -38,7 +38,7 @@ pub struct RouterMetrics {
     pulls: Counters,
     pub(crate) pulled_tokens: Counter,
     pub(crate) memory: MemoryMetrics,
-    /// Notifies one waiter when a probe of an engine or the last request of the proxy has ended.
+    /// Wakes the task of an upgrade or a stop when a probe of an engine or the last request of the proxy has ended.
     pub work_ended: Notify,
 }
 

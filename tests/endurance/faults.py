@@ -134,7 +134,7 @@ class Faults:
             await check_digests(self.nodes)
             await self.restart(self.restartable_nodes, delete_data=True)
         # The command is refused until the empty nodes respond.
-        await eventually(lambda: self.lasting_node.ctl(f"--timeout={WAIT_SECONDS}", "recover", "--yes"))
+        await eventually(lambda: self.lasting_node.ctl("recover", "--yes"))
 
     def choose_engines(self):
         """Returns one engine for each tenant and kind of producer."""

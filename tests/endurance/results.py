@@ -75,7 +75,7 @@ class Results:
     def check_recall(self, lookups):
         """Checks the lookups since the latest fault should have healed."""
         healed_at = self.faults[-1].end + HEALING_SECONDS
-        healed = [lookup for lookup in lookups if lookup.time >= healed_at and not lookup.has_failed_in_stall()]
+        healed = [lookup for lookup in lookups if lookup.time >= healed_at]
         for producer, group in by_producer(healed):
             self.log(f"  recall of {producer}: {recall(group):.2%} in {len(group)} lookups", recall(group) >= MIN_RECALL)
 

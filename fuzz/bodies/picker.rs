@@ -36,7 +36,7 @@ pub fn run(data: &[u8]) {
 async fn decrypted(bytes: &[u8], read_bytes: usize) -> Vec<u8> {
     let (client, server) = duplex(read_bytes + 32);
     let send = async move {
-        let connector = TlsConnector::from(unverified_client_config(ALPN_GRPC).expect("a configuration"));
+        let connector = TlsConnector::from(unverified_client_config(ALPN_GRPC));
         let mut stream = connector.connect("picker".try_into().expect("a name"), client).await.expect("a handshake");
         stream.write_all(bytes).await.expect("an open connection");
         stream.flush().await.expect("an open connection");

@@ -18,19 +18,38 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// Creates the configuration of a client that trusts these certificates, as CAs and as the certificates of servers.
 pub(crate) fn trusting_client_config(trusted: Vec<CertificateDer<'static>>) -> Arc<ClientConfig> {
-    let provider = crypto_provider();
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(trusted.iter().filter(|certificate| may_issue(certificate)).cloned());
-    let store = TrustStore { trusted, roots, algorithms: provider.signature_verification_algorithms };
-    let mut config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .expect("ring supports the default TLS versions")
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(store))
-        .with_no_client_auth();
-    // A resumed session would skip the verification of the server's certificate.
-    config.resumption = Resumption::disabled();
-    Arc::new(config)
+    Arc::new(Trust::Store { trusted, roots }.client_config())
+}
+
+/// The certificates that a client accepts. A server must always prove that it has the key of its certificate.
+#[derive(Debug)]
+pub(crate) enum Trust {
+    Store {
+        /// Certificates that a server may present as its own.
+        trusted: Vec<CertificateDer<'static>>,
+        /// The subset that may issue certificates.
+        roots: RootCertStore,
+    },
+    /// Only for diagnostics.
+    AnyCertificate,
+}
+
+impl Trust {
+    pub(crate) fn client_config(self) -> ClientConfig {
+        let provider = crypto_provider();
+        let verifier = Verifier { trust: self, algorithms: provider.signature_verification_algorithms };
+        let mut config = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .expect("ring supports the default TLS versions")
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier))
+            .with_no_client_auth();
+        // A resumed session would skip the verification of the server's certificate.
+        config.resumption = Resumption::disabled();
+        config
+    }
 }
 
 /// Nothing in the trust store vouches for a server's certificate.
@@ -52,15 +71,12 @@ impl Untrusted {
 }
 
 #[derive(Debug)]
-struct TrustStore {
-    /// Certificates that a server may present as its own.
-    trusted: Vec<CertificateDer<'static>>,
-    /// The subset that may issue certificates.
-    roots: RootCertStore,
+struct Verifier {
+    trust: Trust,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for TrustStore {
+impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -69,11 +85,15 @@ impl ServerCertVerifier for TrustStore {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        let (trusted, roots) = match &self.trust {
+            Trust::Store { trusted, roots } => (trusted, roots),
+            Trust::AnyCertificate => return Ok(ServerCertVerified::assertion()),
+        };
         let parsed = ParsedCertificate::try_from(certificate)?;
-        if self.trusted.contains(certificate) {
+        if trusted.contains(certificate) {
             verify_period_and_purpose(certificate, now)?;
         } else {
-            verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all)
+            verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, self.algorithms.all)
                 .map_err(with_advice)?;
         }
         verify_server_name(&parsed, name)?;

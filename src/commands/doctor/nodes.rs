@@ -131,7 +131,7 @@ fn certificate_cure(why: &str) -> Option<&'static str> {
 
 /// True if a server accepts a TLS connection.
 async fn speaks_tls(address: &str) -> bool {
-    let Ok(config) = unverified_client_config(ALPN_GRPC) else { return false };
+    let config = unverified_client_config(ALPN_GRPC);
     let handshake = tls::dial(without_scheme(address), None, config);
     tokio::time::timeout(ADMIN_TIMEOUT, handshake).await.is_ok_and(|connected| connected.is_ok())
 }

@@ -129,7 +129,7 @@ async fn ask_picker(setup: &Setup, address: &str) -> Result<Outcome, Problem> {
 async fn connect(address: &str) -> Result<(Channel, bool)> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
     let endpoint = endpoint.connect_timeout(TIMEOUT);
-    let config = unverified_client_config(ALPN_GRPC)?;
+    let config = unverified_client_config(ALPN_GRPC);
     let connector = tls::connector(address.to_owned(), None, Arc::new(move || config.clone()));
     match endpoint.connect_with_connector(connector).await {
         Ok(channel) => Ok((channel, true)),

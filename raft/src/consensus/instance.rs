@@ -15,7 +15,7 @@ use openraft::error::RaftError;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// Maximum number of log entries in one AppendEntries request, in addition to the limit in bytes.
 const MAX_APPEND_ENTRIES: u64 = 1_024;
@@ -50,6 +50,7 @@ pub(crate) struct RunningRaft {
 #[derive(Default)]
 pub(crate) struct RaftInstance {
     current: ArcSwapOption<RunningRaft>,
+    started: Notify,
     /// Stops the tasks of the latest instance, even if its start has failed.
     stop_signal: Mutex<watch::Sender<bool>>,
 }
@@ -57,6 +58,17 @@ pub(crate) struct RaftInstance {
 impl RaftInstance {
     pub(crate) fn current(&self) -> Option<RunningRaft> {
         self.current.load().as_ref().map(|current| current.as_ref().clone())
+    }
+
+    /// Waits until an instance runs, and returns it.
+    pub(crate) async fn running(&self) -> RunningRaft {
+        loop {
+            let started = self.started.notified();
+            if let Some(current) = self.current() {
+                return current;
+            }
+            started.await;
+        }
     }
 
     /// Starts Raft with the current log and index. Any earlier instance must have been stopped.
@@ -72,6 +84,7 @@ impl RaftInstance {
         let config = Arc::new(config(timing).validate()?);
         let raft = Raft::new(me.node_id, config, network, log, machine).await.map_err(Box::new)?;
         self.current.store(Some(Arc::new(RunningRaft { me, raft: raft.clone() })));
+        self.started.notify_waiters();
         Ok(raft)
     }
 

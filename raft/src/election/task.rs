@@ -25,6 +25,8 @@ pub(crate) trait Voter: Runtime {
 
     /// The running Raft instance, if there is one.
     fn running_raft(&self) -> Option<Raft<Self::Types, Self::Machine>>;
+    /// Waits until a Raft instance runs. May return earlier.
+    fn wait_for_raft(&self) -> impl Future<Output = ()> + Send;
     fn timing(&self) -> Timing;
     fn election(&self) -> &ElectionState;
     fn disk_latency(&self) -> DiskLatency;
@@ -108,8 +110,7 @@ pub(crate) async fn answer_vote<V: Voter>(
 
 /// Watches the leader and starts early elections, until the future is dropped.
 pub(crate) async fn run<V: Voter>(node: Arc<V>) {
-    let timing = node.timing();
-    let mut rules = Rules::new(timing.clone(), node.now());
+    let mut rules = Rules::new(node.timing(), node.now());
     let mut probes = FuturesUnordered::new();
     let mut wakeup = Wakeup::Routine;
     // Having no leader yet is normal at the start, and deserves no warning.
@@ -117,7 +118,7 @@ pub(crate) async fn run<V: Voter>(node: Arc<V>) {
     loop {
         let Some(raft) = node.running_raft() else {
             node.election().replace_leaderless(None);
-            node.sleep(timing.heartbeat).await;
+            node.wait_for_raft().await;
             continue;
         };
         let own = observe(&*node, &raft);

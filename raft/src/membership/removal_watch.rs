@@ -42,7 +42,7 @@ impl MembershipState {
             && contact_at.elapsed() < context.config.timing.election_max
         {
             // A leader's message from before the removal doesn't show that the disk was added again.
-            let is_member = self.removal.lock().as_ref().is_none_or(|removal| removal.detected_at < contact_at);
+            let is_member = self.removal.borrow().as_ref().is_none_or(|removal| removal.detected_at < contact_at);
             if is_member {
                 self.mark_member();
             }
@@ -60,21 +60,24 @@ impl MembershipState {
 
     /// Why this disk is no longer a member, if it was removed.
     pub(crate) fn removal_reason(&self) -> Option<String> {
-        self.removal.lock().as_ref().map(|removal| removal.reason.clone())
+        self.removal.borrow().as_ref().map(|removal| removal.reason.clone())
+    }
+
+    /// Waits until this disk is known not to be a member.
+    pub(crate) async fn removed(&self) {
+        _ = self.removal.subscribe().wait_for(Option::is_some).await;
     }
 
     /// Records and logs why this disk is no longer a member, unless the reason is unchanged.
     pub(crate) fn mark_removed(&self, reason: String) {
-        let mut known = self.removal.lock();
-        if known.as_ref().is_none_or(|removal| removal.reason != reason) {
+        if self.removal_reason().as_ref() != Some(&reason) {
             tracing::error!("{reason}");
-            *known = Some(Removal { reason, detected_at: Instant::now() });
+            self.removal.send_replace(Some(Removal { reason, detected_at: Instant::now() }));
         }
     }
 
     fn mark_member(&self) {
-        let mut known = self.removal.lock();
-        if known.take().is_some() {
+        if self.removal.send_if_modified(|removal| removal.take().is_some()) {
             tracing::info!("this disk is a member again");
         }
     }

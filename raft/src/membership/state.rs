@@ -8,9 +8,9 @@ use crate::membership::files::IdentityFiles;
 use crate::membership::peer_calls::{PeerCalls, promise_from_wire, promise_to_wire};
 use crate::membership::peers::PromiseAnswer;
 use crate::transport::limits::call_timeout;
-use parking_lot::Mutex;
 use prefixd_proto::node as wire;
 use std::sync::Arc;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -21,7 +21,7 @@ pub(crate) struct MembershipState {
     /// Held during a membership change: there is one at a time.
     pub(crate) change_lock: Arc<tokio::sync::Mutex<()>>,
     /// Set while this disk is known not to be a member.
-    pub(super) removal: Mutex<Option<Removal>>,
+    pub(super) removal: watch::Sender<Option<Removal>>,
 }
 
 /// The removal of this disk from its cluster.
@@ -37,7 +37,7 @@ impl MembershipState {
             context,
             bootstrap_state: Arc::new(bootstrap_state),
             change_lock: Arc::default(),
-            removal: Mutex::default(),
+            removal: watch::Sender::new(None),
         }
     }
 

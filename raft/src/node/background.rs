@@ -20,7 +20,7 @@ use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, ServerState};
 use prefixd_proto::finding::Finding;
-use prefixd_storage::{PeerDisk, PeerDisks, peer_disks_path};
+use prefixd_storage::{PeerDisks, peer_disks_path};
 use std::io;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -38,9 +38,9 @@ pub(crate) fn start(inner: &Arc<Inner>) {
     // With boxed futures, the task code of tokio is compiled once instead of once for each task.
     let tasks = [
         leader_tasks::run(inner.clone()).boxed(),
-        compaction::run(inner.storage.clone()).boxed(),
+        until_stop(inner, compaction::run(inner.storage.clone())),
         poll_peers(inner.context.clone()).boxed(),
-        store_disk_history(inner.context.clone()).boxed(),
+        until_stop(inner, store_disk_history(inner.context.clone())),
         inner.membership.clone().watch_for_removal().boxed(),
         inner.membership.clone().remove_unwanted_members().boxed(),
         space_monitor::run(inner.storage.clone()).boxed(),
@@ -49,12 +49,17 @@ pub(crate) fn start(inner: &Arc<Inner>) {
         hold_elections(inner.clone()).boxed(),
         log_recovery::run(inner.storage.clone()).boxed(),
         watch_raft_and_health(inner.clone()).boxed(),
-        log_finding(inner.context.clone(), index_cap::finding).boxed(),
-        log_finding(inner.context.clone(), audit::finding).boxed(),
+        until_stop(inner, log_finding(inner.context.clone(), index_cap::finding)),
+        until_stop(inner, log_finding(inner.context.clone(), audit::finding)),
     ];
     for task in tasks {
         spawn_essential(inner.context.clone(), task);
     }
+}
+
+/// Drops `task` when the node begins to stop.
+fn until_stop(inner: &Inner, task: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
+    inner.context.stopping.clone().run_until_cancelled_owned(task).map(drop).boxed()
 }
 
 /// Spawns a task without which the node can't work, so that a panic of the task is a fatal error.
@@ -113,14 +118,11 @@ fn merge_and_check_disk_history(context: &Context) {
 /// stored every [`DISK_HISTORY_INTERVAL`].
 async fn store_disk_history(context: Arc<Context>) {
     let mut attempted_disks = context.disk_history.disks();
-    let mut attempted_at = Instant::now();
-    let mut ticker = Ticker::new(POLL_INTERVAL, &context.stopping);
-    while ticker.tick().await {
-        let Some(me) = context.raft_identity() else { continue };
+    loop {
+        _ = tokio::time::timeout(DISK_HISTORY_INTERVAL, context.disk_history.start_recorded.notified()).await;
+        let me = context.raft.running().await.me;
         let disks = context.disk_history.disks();
-        let is_due = attempted_at.elapsed() >= DISK_HISTORY_INTERVAL && disks != attempted_disks;
-        let has_restart = !have_same_starts(&disks, &attempted_disks);
-        if !is_due && !has_restart {
+        if disks == attempted_disks {
             continue;
         }
         let path = peer_disks_path(&context.config.data_dir);
@@ -130,14 +132,7 @@ async fn store_disk_history(context: Arc<Context>) {
             tracing::debug!(%error, "the record of the peers' disks can't be stored");
         }
         attempted_disks = disks;
-        attempted_at = Instant::now();
     }
-}
-
-/// True if both histories list the same disks, and no member has restarted in between.
-fn have_same_starts(new: &[PeerDisk], old: &[PeerDisk]) -> bool {
-    let start = |disk: &PeerDisk| (disk.node_id, disk.start_id);
-    new.iter().map(start).eq(old.iter().map(start))
 }
 
 async fn stop_raft(context: Arc<Context>) {
@@ -146,13 +141,13 @@ async fn stop_raft(context: Arc<Context>) {
     }
 }
 
-/// Logs the finding that `check` returns, at most once in [`FINDING_LOG_INTERVAL`].
+/// Logs the finding that `check` returns after a poll of the peers, at most once in [`FINDING_LOG_INTERVAL`].
 async fn log_finding(context: Arc<Context>, check: fn(&Context) -> Option<Finding>) {
-    let mut ticker = Ticker::new(POLL_INTERVAL, &context.stopping);
-    while ticker.tick().await {
+    loop {
+        context.peers.poll_ended.notified().await;
         if let Some(finding) = check(&context) {
             tracing::warn!("{finding}");
-            context.stopping.run_until_cancelled(tokio::time::sleep(FINDING_LOG_INTERVAL)).await;
+            tokio::time::sleep(FINDING_LOG_INTERVAL).await;
         }
     }
 }

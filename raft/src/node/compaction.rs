@@ -3,7 +3,8 @@
 
 use crate::consensus::instance::Raft;
 use crate::disk::storage::Storage;
-use crate::runtime::{TICK, Ticker};
+use crate::runtime::TICK;
+use openraft::async_runtime::watch::WatchReceiver;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -13,13 +14,14 @@ const SNAPSHOT_LOG_BYTES: u64 = 128 << 20;
 /// Time after which a snapshot is triggered again, because openraft ignores a trigger while it builds a snapshot.
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(30);
 
-/// Runs until the node stops.
+/// Acts after Raft has applied entries or finished a snapshot, at most once in a [`TICK`]. Never returns.
 pub(super) async fn run(storage: Arc<Storage>) {
     let context = &storage.context;
-    let mut ticker = Ticker::new(TICK, &context.stopping);
     let mut schedule = Schedule { start_index: growth_start_index(&storage), bytes_at_snapshot: 0, pending: None };
-    while ticker.tick().await {
-        let Some(raft) = context.raft() else { continue };
+    loop {
+        let raft = context.raft.running().await.raft;
+        let mut metrics = raft.data_metrics();
+        let seen = metrics.borrow_watched().clone();
         let start_index = growth_start_index(&storage);
         let applied_bytes = context.state.published.summary().applied_bytes;
         schedule.observe_snapshot(start_index, applied_bytes);
@@ -32,7 +34,12 @@ pub(super) async fn run(storage: Arc<Storage>) {
         if growth >= 1.0 || has_many_entries {
             schedule.trigger_snapshot(&raft, applied_bytes).await;
         }
-        purge_log(&storage).await;
+        purge_log(&storage, raft).await;
+
+        tokio::time::sleep(TICK).await;
+        let progress = metrics.wait_until(|now| now.last_applied != seen.last_applied || now.snapshot != seen.snapshot);
+        // The wait also ends with this instance of Raft.
+        _ = tokio::time::timeout(SNAPSHOT_RETRY, progress).await;
     }
 }
 
@@ -81,8 +88,7 @@ impl Schedule {
 
 /// Purges log entries that two snapshots cover, except those kept for peers that were away for a short time. A follower
 /// that needs a purged entry gets a snapshot. See `--keep-log-entries`.
-async fn purge_log(storage: &Storage) {
-    let Some(raft) = storage.context.raft() else { return };
+async fn purge_log(storage: &Storage, raft: Raft) {
     let Some(previous) = storage.previous_snapshot_index() else { return };
     let Some(latest) = storage.snapshot_index() else { return };
     let kept = storage.context.config.limits.keep_log_entries;

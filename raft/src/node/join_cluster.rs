@@ -11,6 +11,7 @@ use crate::node::Inner;
 use crate::node::start_check::{self, StartCheckError};
 use crate::transport::peer_identity::PeerIdentity;
 use crate::types::{TypeConfig, current_members};
+use openraft::async_runtime::watch::WatchReceiver;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use std::sync::Arc;
@@ -96,8 +97,21 @@ async fn stay_voter(
                 Err(error) => return Err(error),
             }
         }
+        if !needs_promotion {
+            tokio::select! {
+                () = inner.membership.removed() => {}
+                () = wait_while_voter(inner, bootstrapped.node_id) => {}
+            }
+        }
+        // The pause between two requests to the leader.
         tokio::time::sleep(inner.context.config.timing.election_max).await;
     }
+}
+
+/// Waits until Raft doesn't list this node as a voter, or has ended.
+async fn wait_while_voter(inner: &Inner, node_id: u64) {
+    let mut metrics = inner.context.raft.running().await.raft.server_metrics();
+    _ = metrics.wait_until(|metrics| metrics.membership_config.voter_ids().all(|id| id != node_id)).await;
 }
 
 async fn start_raft(inner: &Inner, bootstrapped: &Bootstrapped) -> Result<Raft, JoinClusterError> {

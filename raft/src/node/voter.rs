@@ -27,6 +27,10 @@ impl Voter for Inner {
         self.context.raft()
     }
 
+    async fn wait_for_raft(&self) {
+        self.context.raft.running().await;
+    }
+
     fn timing(&self) -> Timing {
         self.context.config.timing.clone()
     }

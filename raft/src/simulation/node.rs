@@ -196,6 +196,10 @@ impl Voter for Node {
         (!self.has_disk_failure()).then(|| self.raft())
     }
 
+    async fn wait_for_raft(&self) {
+        self.sleep(timing().heartbeat).await;
+    }
+
     fn timing(&self) -> Timing {
         timing()
     }

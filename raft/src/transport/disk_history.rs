@@ -13,10 +13,15 @@ use parking_lot::Mutex;
 use prefixd_proto::node as wire;
 use prefixd_storage::{LogPos, PeerDisk};
 use std::collections::BTreeMap;
+use tokio::sync::Notify;
 
 /// One *record* for each disk, with its latest known state, by node id.
 #[derive(Debug, Default)]
-pub(crate) struct DiskHistory(Mutex<BTreeMap<u64, PeerDisk>>);
+pub(crate) struct DiskHistory {
+    records: Mutex<BTreeMap<u64, PeerDisk>>,
+    /// Notifies the task that stores the history when a disk has been started again.
+    pub(crate) start_recorded: Notify,
+}
 
 /// State of a disk, as its node presents it.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -52,7 +57,7 @@ pub(crate) enum OutdatedDisk {
 impl DiskHistory {
     /// Checks a disk against its history, and records its current start.
     pub(crate) fn check(&self, disk: &DiskState) -> Result<(), OutdatedDisk> {
-        let mut records = self.0.lock();
+        let mut records = self.records.lock();
         let record = record_of(&mut records, disk.node_id);
         // Two copies of a disk count the same number of starts, but draw different ids.
         let is_second_copy = disk.incarnation == record.incarnation && disk.start_id != record.start_id;
@@ -67,21 +72,28 @@ impl DiskHistory {
             let index = |pos: Option<LogPos>| pos.map_or(0, |pos| pos.index);
             return Err(OutdatedDisk::LostEntries { known: index(record.committed), found: index(disk.last) });
         }
-        record.incarnation = disk.incarnation;
-        record.start_id = disk.start_id;
+        self.record_start(record, disk.incarnation, disk.start_id);
         Ok(())
+    }
+
+    fn record_start(&self, record: &mut PeerDisk, incarnation: u64, start_id: u64) {
+        if incarnation > record.incarnation {
+            record.incarnation = incarnation;
+            record.start_id = start_id;
+            self.start_recorded.notify_one();
+        }
     }
 
     /// Records a vote that a peer granted.
     pub(crate) fn record_vote(&self, node_id: u64, term: u64) {
-        let mut records = self.0.lock();
+        let mut records = self.records.lock();
         let record = record_of(&mut records, node_id);
         record.vote_term = record.vote_term.max(term);
     }
 
     /// Records a committed entry that a peer acknowledged.
     pub(crate) fn record_committed(&self, node_id: u64, pos: LogPos) {
-        let mut records = self.0.lock();
+        let mut records = self.records.lock();
         let record = record_of(&mut records, node_id);
         record.committed = record.committed.max(Some(pos));
     }
@@ -103,13 +115,10 @@ impl DiskHistory {
 
     /// Merges a peer's history into this history.
     pub(crate) fn merge(&self, peer_records: &[wire::DiskRecord]) {
-        let mut records = self.0.lock();
+        let mut records = self.records.lock();
         for theirs in peer_records {
             let record = record_of(&mut records, theirs.node_id);
-            if theirs.incarnation > record.incarnation {
-                record.incarnation = theirs.incarnation;
-                record.start_id = theirs.start_id;
-            }
+            self.record_start(record, theirs.incarnation, theirs.start_id);
             record.vote_term = record.vote_term.max(theirs.vote_term);
             record.committed = record.committed.max(pos_from_wire(theirs.committed));
         }
@@ -117,7 +126,7 @@ impl DiskHistory {
 
     /// Returns the history for a status response.
     pub(crate) fn to_wire(&self) -> Vec<wire::DiskRecord> {
-        let records = self.0.lock();
+        let records = self.records.lock();
         let to_wire = |record: &PeerDisk| wire::DiskRecord {
             node_id: record.node_id,
             incarnation: record.incarnation,
@@ -130,12 +139,12 @@ impl DiskHistory {
 
     /// Returns the history for storage.
     pub(crate) fn disks(&self) -> Vec<PeerDisk> {
-        self.0.lock().values().copied().collect()
+        self.records.lock().values().copied().collect()
     }
 
     /// Loads a stored history.
     pub(crate) fn load(&self, disks: Vec<PeerDisk>) {
-        self.0.lock().extend(disks.into_iter().map(|disk| (disk.node_id, disk)));
+        self.records.lock().extend(disks.into_iter().map(|disk| (disk.node_id, disk)));
     }
 }
 

@@ -61,7 +61,7 @@ impl RaftInstance {
     }
 
     /// Waits until an instance runs, and returns it.
-    pub(crate) async fn running(&self) -> RunningRaft {
+    pub(crate) async fn wait_until_running(&self) -> RunningRaft {
         loop {
             let started = self.started.notified();
             if let Some(current) = self.current() {

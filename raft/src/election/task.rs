@@ -25,7 +25,7 @@ pub(crate) trait Voter: Runtime {
 
     /// The running Raft instance, if there is one.
     fn running_raft(&self) -> Option<Raft<Self::Types, Self::Machine>>;
-    /// Waits until a Raft instance runs. May return earlier.
+    /// Waits until a Raft instance runs. The simulation may return earlier, so the caller must check again.
     fn wait_for_raft(&self) -> impl Future<Output = ()> + Send;
     fn timing(&self) -> Timing;
     fn election(&self) -> &ElectionState;

@@ -64,7 +64,7 @@ impl MembershipState {
     }
 
     /// Waits until this disk is known not to be a member.
-    pub(crate) async fn removed(&self) {
+    pub(crate) async fn wait_until_removed(&self) {
         _ = self.removal.subscribe().wait_for(Option::is_some).await;
     }
 

@@ -120,7 +120,7 @@ async fn store_disk_history(context: Arc<Context>) {
     let mut attempted_disks = context.disk_history.disks();
     loop {
         _ = tokio::time::timeout(DISK_HISTORY_INTERVAL, context.disk_history.start_recorded.notified()).await;
-        let me = context.raft.running().await.me;
+        let me = context.raft.wait_until_running().await.me;
         let disks = context.disk_history.disks();
         if disks == attempted_disks {
             continue;

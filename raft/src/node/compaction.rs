@@ -14,12 +14,13 @@ const SNAPSHOT_LOG_BYTES: u64 = 128 << 20;
 /// Time after which a snapshot is triggered again, because openraft ignores a trigger while it builds a snapshot.
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(30);
 
-/// Acts after Raft has applied entries or finished a snapshot, at most once in a [`TICK`]. Never returns.
+/// Checks whether a snapshot or a purge is due whenever Raft has applied entries or finished a snapshot: at most once in
+/// a [`TICK`], and also after [`SNAPSHOT_RETRY`] without progress. Runs until the future is dropped.
 pub(super) async fn run(storage: Arc<Storage>) {
     let context = &storage.context;
     let mut schedule = Schedule { start_index: growth_start_index(&storage), bytes_at_snapshot: 0, pending: None };
     loop {
-        let raft = context.raft.running().await.raft;
+        let raft = context.raft.wait_until_running().await.raft;
         let mut metrics = raft.data_metrics();
         let seen = metrics.borrow_watched().clone();
         let start_index = growth_start_index(&storage);
@@ -38,7 +39,7 @@ pub(super) async fn run(storage: Arc<Storage>) {
 
         tokio::time::sleep(TICK).await;
         let progress = metrics.wait_until(|now| now.last_applied != seen.last_applied || now.snapshot != seen.snapshot);
-        // The wait also ends with this instance of Raft.
+        // The wait fails if this Raft instance ends. The loop then continues with the next instance.
         _ = tokio::time::timeout(SNAPSHOT_RETRY, progress).await;
     }
 }

@@ -99,7 +99,7 @@ async fn stay_voter(
         }
         if !needs_promotion {
             tokio::select! {
-                () = inner.membership.removed() => {}
+                () = inner.membership.wait_until_removed() => {}
                 () = wait_while_voter(inner, bootstrapped.node_id) => {}
             }
         }
@@ -110,7 +110,7 @@ async fn stay_voter(
 
 /// Waits until Raft doesn't list this node as a voter, or has ended.
 async fn wait_while_voter(inner: &Inner, node_id: u64) {
-    let mut metrics = inner.context.raft.running().await.raft.server_metrics();
+    let mut metrics = inner.context.raft.wait_until_running().await.raft.server_metrics();
     _ = metrics.wait_until(|metrics| metrics.membership_config.voter_ids().all(|id| id != node_id)).await;
 }
 

@@ -28,7 +28,7 @@ impl Voter for Inner {
     }
 
     async fn wait_for_raft(&self) {
-        self.context.raft.running().await;
+        self.context.raft.wait_until_running().await;
     }
 
     fn timing(&self) -> Timing {

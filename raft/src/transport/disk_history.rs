@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 #[derive(Debug, Default)]
 pub(crate) struct DiskHistory {
     records: Mutex<BTreeMap<u64, PeerDisk>>,
-    /// Notifies the task that stores the history when a disk has been started again.
+    /// Notifies the task that stores the history when a new start of a member has been recorded.
     pub(crate) start_recorded: Notify,
 }
 

@@ -14,9 +14,7 @@ const PEER_FACTOR: f64 = 1.5;
 /// How sure it is that a failure is the engine's fault, and not the request's.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Blame {
-    /// Another engine has answered the same request.
-    Certain,
-    /// The engine refuses what others usually accept, or has broken off a stream.
+    /// The engine refuses what others usually accept, has broken off a stream, or has caused a retry.
     Likely,
     /// The engine calls the request invalid, which is usually true.
     Unlikely,
@@ -37,7 +35,7 @@ impl Blame {
     /// The weight of this outcome, in failures.
     fn weight(self) -> f64 {
         match self {
-            Self::Certain | Self::Likely => 1.0,
+            Self::Likely => 1.0,
             Self::Unlikely => 0.25,
             Self::Undecided => 0.0,
         }
@@ -76,7 +74,7 @@ impl Outcomes {
 
     pub(super) fn record_failure(&mut self, now_us: u64, blame: Blame) {
         self.failed.add(now_us, blame.weight());
-        if matches!(blame, Blame::Certain | Blame::Likely) {
+        if blame == Blame::Likely {
             self.has_answered_retry = false;
         }
     }

@@ -46,12 +46,11 @@ pub(super) struct Exchange {
     pub(super) protection: Arc<Protection>,
 }
 
-/// An engine that is at fault for its failure if another one answers the request.
+/// An engine that has failed the request.
 pub(super) struct Suspect {
     pub(super) engine: Arc<Engine>,
-    /// When the failure was counted against it, if that didn't wait for the retry. The retry may take long on a full
-    /// engine, and an engine that refuses would attract requests in the meantime.
-    pub(super) blamed_at: Option<Instant>,
+    /// When the failure was counted against the engine.
+    pub(super) blamed_at: Instant,
 }
 
 /// A request for inference that was sent to an engine without a known problem.
@@ -112,13 +111,11 @@ impl Exchange {
         }
     }
 
-    /// Notes an engine that has failed the request, with a status or without a response.
-    pub(super) fn suspect_engine(&mut self, engine: &Arc<Engine>, status: Option<u16>) {
-        let is_likely = status.map(Blame::of_status) == Some(Blame::Likely);
-        if is_likely {
-            engine.blame(Blame::Likely);
-        }
-        self.suspects.push(Suspect { engine: Arc::clone(engine), blamed_at: is_likely.then(Instant::now) });
+    /// Counts a failure against an engine, until the other engines have failed the request too. A retry may take long on
+    /// a full engine, and an engine that fails quickly would attract requests in the meantime.
+    pub(super) fn suspect_engine(&mut self, engine: &Arc<Engine>) {
+        engine.blame(Blame::Likely);
+        self.suspects.push(Suspect { engine: Arc::clone(engine), blamed_at: Instant::now() });
     }
 
     /// Notifies all nodes that a delivery may have crashed its engine.

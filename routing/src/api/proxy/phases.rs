@@ -274,7 +274,7 @@ impl Exchange {
 
     fn suspect(&mut self, attempt: &Attempt) {
         if attempt.route.summary.is_inference {
-            self.suspect_engine(&attempt.route.replica.engine, attempt.status());
+            self.suspect_engine(&attempt.route.replica.engine);
         }
     }
 
@@ -293,9 +293,6 @@ impl Exchange {
         match last.status() {
             Some(..300) => {
                 for suspect in &self.suspects {
-                    if suspect.blamed_at.is_none() {
-                        suspect.engine.blame(Blame::Certain);
-                    }
                     suspect.engine.confirm_failure();
                 }
                 if !self.suspects.is_empty() {
@@ -315,9 +312,7 @@ impl Exchange {
 
     fn withdraw_blame(&self) {
         for suspect in &self.suspects {
-            if let Some(blamed_at) = suspect.blamed_at {
-                suspect.engine.withdraw_blame(Blame::Likely, blamed_at);
-            }
+            suspect.engine.withdraw_blame(Blame::Likely, suspect.blamed_at);
         }
     }
 

@@ -127,7 +127,7 @@ impl Exchange {
         if matches!(error, StepError::NoBlocks) {
             engine.features().transfers.record_missing_blocks();
         }
-        self.suspect_engine(engine, status);
+        self.suspect_engine(engine);
         self.excluded.insert(Arc::clone(&engine.id));
         // Prefill engines often stop together, and a request that has seen two crashes is refused.
         self.is_single_step = has_stopped || self.attempts >= MAX_PREFILL_ATTEMPTS;
@@ -191,7 +191,7 @@ impl Exchange {
         self.failed_transfer = Some([&route.computing().engine, &route.replica.engine].map(Arc::clone));
         // SGLang's decode engine refuses canaries, so only real requests show that it fails.
         if matches!(route.plan, Plan::PrefillWithDecode(_)) {
-            self.suspect_engine(&route.replica.engine, None);
+            self.suspect_engine(&route.replica.engine);
         }
         self.recorder.record.has_failed_transfer = true;
         self.count_separate_prefill("decode_failed");

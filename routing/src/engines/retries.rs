@@ -2,6 +2,7 @@
 //! engines.
 
 use crate::engines::engine::Engine;
+use crate::engines::health::Condition;
 use crate::recent::FixedRecent;
 use parking_lot::Mutex;
 use prefixd_net::keys::ClientId;
@@ -51,14 +52,22 @@ pub(crate) struct FailedDeliveries(Mutex<HashMap<u64, Vec<Delivery>>>);
 struct Delivery {
     engine: Arc<Engine>,
     failed_at: Instant,
-    has_crashed: bool,
+    /// `None` unless the engine has gone down since.
+    crash: Option<Crash>,
     was_running: bool,
+}
+
+/// How an engine went down. One request has the same effect on each engine, so different crashes have different causes.
+#[derive(Copy, Clone)]
+enum Crash {
+    Exit,
+    Hang,
 }
 
 /// The state of the engines that have failed a request.
 #[derive(Default)]
 pub(crate) struct Suspects {
-    /// Number of engines that went down. An engine on which the request was already running counts half.
+    /// Number of engines that went down in the same way. An engine on which the request was already running counts half.
     pub(crate) crashes: usize,
     /// Engines that have just failed the request, and aren't known to be down.
     pub(crate) unconfirmed: Vec<Arc<Engine>>,
@@ -73,7 +82,7 @@ impl FailedDeliveries {
             return;
         }
         let deliveries = all.entry(fingerprint).or_default();
-        deliveries.retain_mut(|earlier| earlier.has_crashed() || earlier.engine.id != engine.id);
+        deliveries.retain_mut(|earlier| earlier.crash().is_some() || earlier.engine.id != engine.id);
         // The copies of a request that were on one engine together have crashed it once.
         let is_same_crash =
             |earlier: &Delivery| earlier.engine.id == engine.id && earlier.failed_at.elapsed() < CRASH_WINDOW;
@@ -81,7 +90,7 @@ impl FailedDeliveries {
             deliveries.push(Delivery {
                 engine: Arc::clone(engine),
                 failed_at: Instant::now(),
-                has_crashed: false,
+                crash: None,
                 was_running,
             });
         }
@@ -90,15 +99,17 @@ impl FailedDeliveries {
     /// The engines that have failed a request.
     pub(crate) fn suspects(&self, fingerprint: u64) -> Suspects {
         let mut suspects = Suspects::default();
-        let mut halves = 0;
+        let mut exit_halves = 0;
+        let mut hang_halves = 0;
         for delivery in self.0.lock().get_mut(&fingerprint).into_iter().flatten() {
-            if delivery.has_crashed() {
-                halves += if delivery.was_running { 1 } else { 2 };
-            } else {
-                suspects.unconfirmed.push(Arc::clone(&delivery.engine));
+            let halves = if delivery.was_running { 1 } else { 2 };
+            match delivery.crash() {
+                Some(Crash::Exit) => exit_halves += halves,
+                Some(Crash::Hang) => hang_halves += halves,
+                None => suspects.unconfirmed.push(Arc::clone(&delivery.engine)),
             }
         }
-        suspects.crashes = halves / 2;
+        suspects.crashes = exit_halves.max(hang_halves) / 2;
         suspects
     }
 
@@ -106,7 +117,7 @@ impl FailedDeliveries {
     pub(super) fn expire(&self) {
         self.0.lock().retain(|_, deliveries| {
             deliveries.retain_mut(|delivery| {
-                let limit = if delivery.has_crashed() { CRASH_MEMORY } else { CRASH_WINDOW };
+                let limit = if delivery.crash().is_some() { CRASH_MEMORY } else { CRASH_WINDOW };
                 delivery.failed_at.elapsed() < limit
             });
             !deliveries.is_empty()
@@ -115,9 +126,13 @@ impl FailedDeliveries {
 }
 
 impl Delivery {
-    fn has_crashed(&mut self) -> bool {
-        self.has_crashed = self.has_crashed || self.engine.health().was_down_since(self.failed_at);
-        self.has_crashed
+    fn crash(&mut self) -> Option<Crash> {
+        let health = self.engine.health();
+        if self.crash.is_none() && health.was_down_since(self.failed_at) {
+            let hangs = matches!(health.condition(), Condition::Hanging | Condition::NoProgress);
+            self.crash = Some(if hangs { Crash::Hang } else { Crash::Exit });
+        }
+        self.crash
     }
 }
 
@@ -186,6 +201,20 @@ mod tests {
             assert_eq!(counts(&failed), expected, "{time:?}");
         }
         assert!(failed.0.lock().is_empty());
+    }
+
+    #[test]
+    fn an_exit_and_a_hang_are_not_attributed_to_the_same_request() {
+        let failed = FailedDeliveries::default();
+        let ends = [(1, Condition::Unreachable, 1), (2, Condition::Hanging, 1), (3, Condition::Hanging, MAX_CRASHES)];
+        for (port, found, crashes) in ends {
+            let engine = engine(port);
+            failed.record(REQUEST, &engine, false);
+            for _ in 0..2 {
+                engine.health().record_probe(found, Instant::now());
+            }
+            assert_eq!(counts(&failed), (crashes, 0));
+        }
     }
 
     #[test]

@@ -102,7 +102,9 @@ impl Capacity {
         self.end_period_if_complete(is_computing_prompt, work.computed_tokens);
 
         let step_time = typical.step_time;
-        let decode_tokens = steps * step_time.fixed() + answer_work;
+        // A step that generates no token only computes a chunk of a prompt.
+        let decode_steps = steps.min(work.generated_tokens);
+        let decode_tokens = decode_steps * step_time.fixed() + answer_work;
         let decode_us = decode_tokens * step_time.token_us() * self.pace(&typical).unwrap_or(1.0);
         let has_short_steps = SHORT_STEP_FACTOR * decode_us > busy.us;
         self.find_slots(load_before, reading, has_short_steps);

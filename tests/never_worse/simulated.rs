@@ -92,6 +92,29 @@ fn a_long_prompt_on_a_frozen_prefill_engine_is_retried_within_the_documented_tim
     assert!(report.problems.is_empty(), "{:?}\n{}", report.problems, report.outcomes);
 }
 
+#[test]
+fn an_engine_that_fails_quickly_attracts_no_requests_while_the_others_are_full() {
+    check_round(3_260_414_267, "full_engines@0 status_4xx@3(400)");
+    check_round(3_260_414_505, "status_5xx@0(500) full_engines@5");
+}
+
+#[test]
+fn a_request_survives_a_crashed_and_a_frozen_prefill_engine() {
+    check_round(3_260_414_364, "prefill_crash@4 frozen@7");
+}
+
+#[test]
+fn the_queue_behind_a_long_prefill_is_not_taken_for_a_limit_of_slots() {
+    check_round(3_260_414_260, "hanging_reads@4 long_prefill@0");
+}
+
+/// Plays a round, which must have these behaviors and no problem.
+fn check_round(seed: u64, behaviors: &str) {
+    let report = play(seed);
+    assert!(report.outcomes.contains(behaviors), "the seed no longer has this situation:\n{}", report.outcomes);
+    assert!(report.problems.is_empty(), "{:?}\n{}", report.problems, report.outcomes);
+}
+
 fn play(seed: u64) -> Report {
     notice_panics();
     let mut plan = Plan::draw(seed);

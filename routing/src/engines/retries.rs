@@ -18,7 +18,7 @@ const RETRY_SHARE: f32 = 0.2;
 const MIN_RETRIES_PER_SECOND: u32 = 10;
 /// Maximum number of clients with a budget. The least recently active one starts again with a full budget.
 const MAX_CLIENTS: usize = 10_000;
-/// Engines that one request may crash.
+/// Engines that one request may crash in the same way.
 pub(crate) const MAX_CRASHES: usize = 2;
 /// Time after a failed delivery within which the end of its engine is attributed to it.
 const CRASH_WINDOW: Duration = Duration::from_secs(10);
@@ -57,7 +57,7 @@ struct Delivery {
     was_running: bool,
 }
 
-/// How an engine went down. One request has the same effect on each engine, so different crashes have different causes.
+/// How an engine went down. A request usually has the same effect on each engine, so each kind is counted separately.
 #[derive(Copy, Clone)]
 enum Crash {
     Exit,
@@ -67,7 +67,7 @@ enum Crash {
 /// The state of the engines that have failed a request.
 #[derive(Default)]
 pub(crate) struct Suspects {
-    /// Number of engines that went down in the same way. An engine on which the request was already running counts half.
+    /// Number of engines that went down in the same way. An engine that was already running the request counts half.
     pub(crate) crashes: usize,
     /// Engines that have just failed the request, and aren't known to be down.
     pub(crate) unconfirmed: Vec<Arc<Engine>>,

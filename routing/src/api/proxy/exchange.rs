@@ -50,7 +50,7 @@ pub(super) struct Exchange {
 pub(super) struct Suspect {
     pub(super) engine: Arc<Engine>,
     /// When the failure was counted against the engine.
-    pub(super) blamed_at: Instant,
+    blamed_at: Instant,
 }
 
 /// A request for inference that was sent to an engine without a known problem.
@@ -111,11 +111,18 @@ impl Exchange {
         }
     }
 
-    /// Counts a failure against an engine, until the other engines have failed the request too. A retry may take long on
-    /// a full engine, and an engine that fails quickly would attract requests in the meantime.
+    /// Counts a failure against an engine before a retry has confirmed it. The retry may take long on a full engine,
+    /// and an engine that fails quickly would attract requests in the meantime.
     pub(super) fn suspect_engine(&mut self, engine: &Arc<Engine>) {
         engine.blame(Blame::Likely);
         self.suspects.push(Suspect { engine: Arc::clone(engine), blamed_at: Instant::now() });
+    }
+
+    /// Takes back the failures that no answer of another engine has confirmed, since the request may have caused them.
+    pub(super) fn withdraw_blame(&mut self) {
+        for suspect in self.suspects.drain(..) {
+            suspect.engine.withdraw_blame(Blame::Likely, suspect.blamed_at);
+        }
     }
 
     /// Notifies all nodes that a delivery may have crashed its engine.
@@ -128,6 +135,7 @@ impl Exchange {
 
 impl Drop for Exchange {
     fn drop(&mut self) {
+        self.withdraw_blame();
         if let Some(delivery) = &self.unanswered {
             self.publish_failure(delivery);
         }

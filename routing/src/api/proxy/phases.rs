@@ -284,18 +284,16 @@ impl Exchange {
         }
     }
 
-    /// Attributes failures to their engines after the final attempt. An error that occurred on every engine is
+    /// Confirms the failures of the suspects after the final attempt. An error that occurred on every engine is
     /// attributed to the request instead.
-    fn assign_blame(&self, last: &Attempt) {
+    fn assign_blame(&mut self, last: &Attempt) {
         if !last.route.summary.is_inference {
             return;
         }
         match last.status() {
             Some(..300) => {
-                for suspect in &self.suspects {
+                for suspect in self.suspects.drain(..) {
                     suspect.engine.confirm_failure();
-                }
-                if !self.suspects.is_empty() {
                     last.route.replica.engine.record_answered_retry();
                 }
                 self.blame_pull_source();
@@ -307,12 +305,6 @@ impl Exchange {
             Some(404) => self.withdraw_blame(),
             Some(status) if self.attempts == 1 => last.route.replica.engine.blame(Blame::of_status(status)),
             _ => self.withdraw_blame(),
-        }
-    }
-
-    fn withdraw_blame(&self) {
-        for suspect in &self.suspects {
-            suspect.engine.withdraw_blame(Blame::Likely, suspect.blamed_at);
         }
     }
 

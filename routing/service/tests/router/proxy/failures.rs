@@ -70,6 +70,33 @@ async fn a_conversation_belongs_to_the_engine_that_answered_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_failure_does_not_count_if_the_client_leaves_during_the_retry() {
+    let mut site = Site::start(&["m"; 2], &[]).await;
+    let home = site.engines[0];
+    let mut questions_at_home = Vec::new();
+    for question in 10..24 {
+        let call = turn(&site, question, 0);
+        let arrival = site.arrival().await;
+        if arrival.engine == home {
+            questions_at_home.push(question);
+        }
+        arrival.answer("answer").await;
+        bytes(call.await.unwrap().into_body()).await;
+    }
+    let unaffected = questions_at_home.pop().unwrap();
+    for question in questions_at_home {
+        let call = turn(&site, question, 1);
+        site.arrival().await.answer(StatusCode::INTERNAL_SERVER_ERROR).await;
+        let mut retry = site.arrival().await;
+        retry.body().await;
+        call.abort();
+        retry.respond.closed().await;
+    }
+    let _call = turn(&site, unaffected, 1);
+    assert_eq!(site.arrival().await.engine, home);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_request_that_crashes_engines_ends_two() {
     let mut site = Site::start(&["m"; 4], &[]).await;
     let call = turn(&site, 0, 0);

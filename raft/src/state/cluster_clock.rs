@@ -112,7 +112,8 @@ impl ClusterClock {
 
     /// Current cluster time.
     pub(crate) fn now_us(&self, mono_us: u64) -> u64 {
-        let candidate = mono_us.wrapping_add_signed(self.offset_us.load(Ordering::Relaxed));
+        // `mono_us` may be older than the offset. The sum is then negative if the index is empty and has the time 0.
+        let candidate = mono_us.saturating_add_signed(self.offset_us.load(Ordering::Relaxed));
         let highest = self.highest_us.load(Ordering::Relaxed);
         // Avoids a contended write if the time hasn't advanced.
         if candidate <= highest {

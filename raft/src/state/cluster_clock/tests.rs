@@ -110,6 +110,14 @@ fn readers_see_the_last_timestamp_plus_elapsed_time() {
     assert_eq!(clock.now_us(2_000), WALL + 401);
 }
 
+#[test]
+fn a_delayed_reader_of_an_empty_index_does_not_advance_the_time() {
+    let clock = ClusterClock::new(0, 1_000);
+    assert_eq!(clock.now_us(999), 0);
+    clock.record_applied(WALL, 2_000);
+    assert_eq!(clock.now_us(2_000), WALL);
+}
+
 /// Elections, jumping wall clocks and late applies in random order. Timestamps never decrease during a leadership and
 /// stay within 1% of the monotonic time outside of elections, and readers never see the time go back.
 #[test]

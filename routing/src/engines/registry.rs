@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 /// Time without a request after which a tenant is no longer watched, unless it is the default tenant.
 const IDLE_LIMIT: Duration = Duration::from_secs(600);
-/// Time that a starting node allows for the first probe of each engine, and of all engines.
+/// Time that a node allows for the first probe of each engine, and of all engines.
 const WAIT_PER_ENGINE: Duration = Duration::from_millis(20);
 const MAX_WAIT_FOR_ENGINES: Duration = Duration::from_secs(10);
 
@@ -78,6 +78,10 @@ impl PoolRegistry {
     /// A model that is served would be left without a healthy engine.
     pub async fn check_replacement(&self, pools: &DefinedPools, key: Option<&str>) -> Result<(), String> {
         let tenant = self.default_tenant();
+        // The engines of the previous reload would seem to serve nothing until their first probe.
+        if !tenant.inventory.is_explored() {
+            self.wait_for_engines(MAX_WAIT_FOR_ENGINES).await;
+        }
         let all = (self.index)().view.engine_overrides();
         let overrides = all.rows.iter().filter(|row| *row.tenant == *tenant.name).collect();
         Replacement { tenant: &tenant, config: &self.config, overrides, key }.check(pools).await

@@ -4,6 +4,7 @@
 pub(crate) mod fleet;
 
 use crate::proxy::PROXY_PORT;
+use axum::routing::get;
 use fleet::{Clients, ENGINE_KEY, State, TOKEN, set_state, start_engine};
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::command_line::{ctl, prefixd};
@@ -255,6 +256,8 @@ async fn a_reload_waits_for_its_new_engine_and_a_refused_key_is_not_used() {
     let (operator, clients) = Operator::start(1, seeded_rng().1).await;
     let Operator { cluster, engines, files, .. } = &operator;
     let loading = &engines[2];
+    // The first probe of the engine then ends only after the next change of the file.
+    loading.route("/metrics", get(std::future::pending::<()>));
     files.write("config", &format!("engines = '{}'", loading.url()));
     cluster.wait_log("no healthy engine would serve", 1).await;
     set_state(loading, State::Serving);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Pauses between the attempts of a write to reach the leader or a quorum.
-pub(super) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 
 /// A node's access to the leader, which may be the node itself. The simulation has its own implementation.
 pub(crate) trait CommandSubmitter: Runtime {

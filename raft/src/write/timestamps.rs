@@ -2,14 +2,12 @@
 //! voters, so that a slow clock, or a cluster that was stopped for an hour, catches up at once, and a fast clock
 //! doesn't move the cluster ahead.
 
-use crate::runtime::Runtime;
 use crate::state::cluster_clock::ClusterTimeSource;
 use crate::state::published::Published;
-use crate::write::submitter::BACKOFF;
 use tokio::sync::Mutex;
 
 /// Clocks that the timestamps are computed from.
-pub(crate) trait Clocks: Runtime {
+pub(crate) trait Clocks {
     /// Current term.
     fn term(&self) -> u64;
     /// Source of the cluster time and the monotonic clock.
@@ -44,27 +42,12 @@ impl Timestamps {
             let time_source = ClusterTimeSource::new(published.now_us(), published.mono_us());
             *leader_term = LeaderTerm { term, time_source };
         }
-        leader_term.catch_up(node).await;
-        leader_term.time_source.stamp(node.wall_us(), node.published().mono_us())
-    }
-}
-
-impl LeaderTerm {
-    /// Steps the clock forward to the median of the voters, once in a term.
-    async fn catch_up(&mut self, node: &impl Clocks) {
-        let mut backoff = BACKOFF;
-        while self.time_source.wants_median() && node.term() == self.term {
-            if let Some(median_us) = node.median_wall_clock().await {
-                self.time_source.set_median(median_us, node.published().mono_us());
-                return;
-            }
-            let has_cluster_time = node.published().now_us() > 0;
-            if has_cluster_time {
-                // Cluster time continues without the step; the next command tries again.
-                return;
-            }
-            // A new cluster must not start at the Unix epoch. Waiting costs nothing: a commit needs a quorum too.
-            node.sleep(backoff.pause(node.random_fraction())).await;
+        // Without a quorum of clocks, cluster time continues without the step, and the next command tries again.
+        if leader_term.time_source.wants_median()
+            && let Some(median_us) = node.median_wall_clock().await
+        {
+            leader_term.time_source.set_median(median_us, node.published().mono_us());
         }
+        leader_term.time_source.stamp(node.wall_us(), node.published().mono_us())
     }
 }

@@ -104,7 +104,8 @@ def gateway(namespace, machine, image):
     pickers = {"llama": "prefixd-endpoint-picker", "canary": "prefixd-pool-canary"}
     clusters = [by_name(of_pickers, service, 9002) for service in pickers.values()]
     clusters += [by_name(of_engines, f"vllm-{pool}", 8000) for pool in pickers]
-    clusters.append({"name": "named", "type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED", "connect_timeout": "1s",
+    keepalive = {key: copy.deepcopy(of_engines[key]) for key in ("upstream_bind_config", "upstream_connection_options")}
+    clusters.append({"name": "named", "type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED", "connect_timeout": "1s", **keepalive,
                      "original_dst_lb_config": {"use_http_header": True, "http_header_name": "x-gateway-destination-endpoint"}})
     istio = yaml.safe_load((ROOT / "tests/engines/istio.yaml").read_text().replace("127.0.0.1", "0.0.0.0"))["static_resources"]
     # DNS stands in for Istio's discovery of endpoints. This cluster has neither health checks nor retries.

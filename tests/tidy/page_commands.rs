@@ -51,6 +51,21 @@ fn the_argument_parser_accepts_the_commands_of_all_pages() {
     assert!(seen > 50, "only {seen} commands");
 }
 
+/// Readers run the commands in the checkout, and delete the data afterwards.
+#[test]
+fn no_page_puts_data_into_a_folder_with_sources() {
+    for (path, page) in pages() {
+        for line in page.blocks.iter().flat_map(commands) {
+            let words: Vec<&str> = line.split([' ', '=']).collect();
+            for pair in words.windows(2).filter(|pair| matches!(pair[0], "--data-dir" | "--state-dir" | "mkdir")) {
+                let folder = pair[1].trim_start_matches("./");
+                let has_sources = crate::CRATES.iter().any(|sources| Path::new(sources).starts_with(folder));
+                assert!(!has_sources, "{}: {line}", path.display());
+            }
+        }
+    }
+}
+
 /// Script that runs the commands of a page in order. The output of each block goes to a file with its number. A block before one with the
 /// language `text` is repeated until that is its output, where `…` stands for anything: reports take a moment.
 fn script(page: &Page) -> String {

@@ -84,13 +84,18 @@ impl Loader {
     }
 }
 
-/// Returns the name and path of each subfolder. Skips hidden folders, which download tools and Kubernetes create.
+/// True for the hidden folders of download tools and Kubernetes, and for the folder in the root of an ext4 volume.
+fn is_system_folder(name: &str) -> bool {
+    name.starts_with('.') || name == "lost+found"
+}
+
+/// Returns the name and path of each subfolder that can contain models.
 fn list_folders(parent: &Path) -> io::Result<Vec<(String, PathBuf)>> {
     let mut folders = Vec::new();
     for entry in fs::read_dir(parent)? {
         let entry = entry?;
         let Ok(name) = entry.file_name().into_string() else { continue };
-        if !name.starts_with('.') && entry.path().is_dir() {
+        if !is_system_folder(&name) && entry.path().is_dir() {
             folders.push((name, entry.path()));
         }
     }

@@ -94,6 +94,19 @@ fn names_the_file_that_cannot_be_loaded() {
     assert!(error(dir.path()).contains("vendor/model/tokenizer.json: "));
 }
 
+#[test]
+fn loads_models_from_the_root_of_a_volume() {
+    let dir = tempfile::tempdir().unwrap();
+    for folder in ["lost+found", "..data", "vendor/lost+found", "vendor/model"] {
+        std::fs::create_dir_all(dir.path().join(folder)).unwrap();
+    }
+    let words = json!({ "type": "WordLevel", "vocab": { "a": 0 }, "unk_token": "a" });
+    let tokenizer = json!({ "version": "1.0", "added_tokens": [], "model": words });
+    std::fs::write(dir.path().join("vendor/model/tokenizer.json"), tokenizer.to_string()).unwrap();
+    let models = LocalModels::load(dir.path()).unwrap();
+    assert_eq!(Vec::from_iter(models.names()), ["vendor/model"]);
+}
+
 /// Messages that a template gets for those of a request.
 fn prepared(template: &str, messages: &Value) -> Result<String, RenderError> {
     let chat = Chat {

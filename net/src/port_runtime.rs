@@ -10,6 +10,15 @@ use std::thread::{Builder, available_parallelism};
 use tokio::runtime::Handle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+/// Most threads of one port. A container without a CPU limit sees all cores of its host, however little memory it has,
+/// and each thread needs its own heap and file descriptors.
+const MAX_PORT_THREADS: usize = 16;
+
+/// Returns the number of cores that the process may use, but at most `max`.
+pub fn cores_up_to(max: usize) -> usize {
+    available_parallelism().map_or(1, usize::from).min(max)
+}
+
 /// A thread with a runtime. Dropping it stops the thread and drops all tasks on it.
 #[derive(Debug)]
 pub struct PortRuntime {
@@ -31,12 +40,12 @@ impl PortRuntime {
         Ok(Self { handle, _stop: stop.drop_guard() })
     }
 
-    /// Starts one thread per available core.
+    /// Starts one thread per available core, up to [`MAX_PORT_THREADS`].
     ///
     /// # Errors
     /// A runtime or a thread can't be created.
     pub fn start_per_core(name: &str) -> io::Result<Vec<Self>> {
-        let threads = available_parallelism().map_or(1, usize::from);
+        let threads = cores_up_to(MAX_PORT_THREADS);
         (0..threads).map(|n| Self::start(&format!("{name}-{n}"))).collect()
     }
 

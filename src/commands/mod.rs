@@ -21,6 +21,7 @@ pub mod simulated_engine;
 pub mod top;
 
 use clap::{Parser, Subcommand};
+use prefixd_net::port_runtime::cores_up_to;
 use prefixd_server::startup::allocator_env::unset_variables;
 use router::replay;
 use std::io;
@@ -30,6 +31,8 @@ use tokio::runtime::{Builder, Runtime};
 
 /// Longest wait for blocking tasks before the process exits.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Most threads for the async tasks of a command. A sidecar has little memory, and its host can have hundreds of cores.
+const MAX_WORKER_THREADS: usize = 4;
 
 /// A replicated index of the prompt prefixes that inference engines have cached, and a router that builds on it
 #[derive(Debug, Parser)]
@@ -109,11 +112,12 @@ pub fn run_blocking(command: Command) -> ExitCode {
 /// A node runs Raft, the connections between nodes and its background tasks on one thread: a write passes through many
 /// tasks, and each move to another thread would cost two context switches. The ports have threads of their own.
 fn build_runtime(command: &Command) -> io::Result<Runtime> {
-    let mut builder = match command {
-        Command::Serve(_) => Builder::new_current_thread(),
-        _ => Builder::new_multi_thread(),
-    };
-    builder.enable_all().build()
+    match command {
+        Command::Serve(_) => Builder::new_current_thread().enable_all().build(),
+        // The load must be able to saturate a large cluster.
+        Command::Bench(_) => Builder::new_multi_thread().enable_all().build(),
+        _ => Builder::new_multi_thread().worker_threads(cores_up_to(MAX_WORKER_THREADS)).enable_all().build(),
+    }
 }
 
 /// Runs a subcommand, and prints its error. Exit code: 0 for success, 1 for a failure, 2 for invalid flags.

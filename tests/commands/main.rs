@@ -8,6 +8,7 @@ mod doctor;
 mod entries;
 mod exit_codes;
 mod explain;
+mod many_cores;
 mod one_address;
 mod replicas;
 mod report;

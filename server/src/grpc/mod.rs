@@ -63,6 +63,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::codec::CompressionEncoding;
 use tonic::metadata::MetadataMap;
+use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tower::layer::layer_fn;
@@ -185,17 +186,36 @@ pub async fn serve(
     closing: CancellationToken,
 ) -> Result<(), ServeError> {
     let (health, update_health) = health::service(context.health.clone()).await;
+    let anonymous_routes = anonymous_routes(health)?;
     let threads = PortRuntime::start_per_core("grpc")?;
     let runtimes: Vec<_> = threads.iter().map(PortRuntime::handle).cloned().collect();
     let incoming = tls::incoming_balanced(listener, tls, limiter, &runtimes)?;
     let mut servers = JoinSet::new();
     for (incoming, runtime) in incoming.into_iter().zip(&runtimes) {
-        servers.spawn_on(serve_runtime(context.clone(), health.clone(), incoming, closing.clone()), runtime);
+        servers.spawn_on(serve_runtime(context.clone(), anonymous_routes.clone(), incoming, closing.clone()), runtime);
     }
     tokio::select! {
         served = join_servers(&mut servers) => served,
         () = run_background_tasks(&context, update_health) => Ok(()),
     }
+}
+
+/// Builds the services that need no token: health and reflection. All servers share them, because the decoded
+/// descriptors take about 1 MiB.
+fn anonymous_routes(health: HealthServer<impl Health>) -> Result<Routes, ServeError> {
+    let reflection = || {
+        tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(prefixd_proto::DESCRIPTORS)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+            .with_service_name("inferencecache.v1alpha1.InferenceCache")
+            .with_service_name("prefixd.engine.v1.EngineReports")
+            .with_service_name("grpc.health.v1.Health")
+    };
+    let health = health.accept_compressed(CompressionEncoding::Gzip);
+    let routes = Routes::new(health.max_decoding_message_size(MAX_ANONYMOUS_MESSAGE_BYTES))
+        .add_service(reflection().build_v1()?.max_decoding_message_size(MAX_ANONYMOUS_MESSAGE_BYTES))
+        .add_service(reflection().build_v1alpha()?.max_decoding_message_size(MAX_ANONYMOUS_MESSAGE_BYTES));
+    Ok(routes)
 }
 
 /// Runs the tasks that all servers share. Never returns, because `rebalance` doesn't.
@@ -215,7 +235,7 @@ async fn run_background_tasks(context: &GrpcContext, update_health: impl Future<
 /// [`drain`] ends one server and starts the next.
 async fn serve_runtime(
     context: Arc<GrpcContext>,
-    health: HealthServer<impl Health>,
+    anonymous_routes: Routes,
     mut incoming: Incoming,
     closing: CancellationToken,
 ) -> Result<(), ServeError> {
@@ -225,7 +245,13 @@ async fn serve_runtime(
         let (to_server, from_port) = mpsc::channel(1);
         let generation = *generations.borrow_and_update();
         let connections = Incoming::new(from_port);
-        servers.spawn(serve_connections(context.clone(), generation, health.clone(), connections, closing.clone()));
+        servers.spawn(serve_connections(
+            context.clone(),
+            generation,
+            anonymous_routes.clone(),
+            connections,
+            closing.clone(),
+        ));
         tokio::select! {
             () = pass_connections(&mut incoming, &to_server) => break,
             () = to_server.closed() => break,
@@ -261,18 +287,10 @@ async fn pass_connections(incoming: &mut Incoming, server: &mpsc::Sender<io::Res
 async fn serve_connections(
     context: Arc<GrpcContext>,
     generation: Generation,
-    health: HealthServer<impl Health>,
+    anonymous_routes: Routes,
     incoming: Incoming,
     closing: CancellationToken,
 ) -> Result<(), ServeError> {
-    let reflection = || {
-        tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(prefixd_proto::DESCRIPTORS)
-            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-            .with_service_name("inferencecache.v1alpha1.InferenceCache")
-            .with_service_name("prefixd.engine.v1.EngineReports")
-            .with_service_name("grpc.health.v1.Health")
-    };
     let service = InferenceCacheServer::new(service::InferenceCacheService(context.clone()))
         .accept_compressed(CompressionEncoding::Gzip)
         .max_decoding_message_size(context.max_message_bytes)
@@ -289,13 +307,9 @@ async fn serve_connections(
         // By default, 20 calls that time out before the node reads them would close the connection with all its calls.
         .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
         .layer(layer_fn(move |inner| load_shedding::LoadShedding { inner, context: Arc::clone(&context), generation }))
+        .add_routes(anonymous_routes)
         .add_service(service)
-        .add_service(engine_reports)
-        .add_service(
-            health.accept_compressed(CompressionEncoding::Gzip).max_decoding_message_size(MAX_ANONYMOUS_MESSAGE_BYTES),
-        )
-        .add_service(reflection().build_v1()?.max_decoding_message_size(MAX_ANONYMOUS_MESSAGE_BYTES))
-        .add_service(reflection().build_v1alpha()?.max_decoding_message_size(MAX_ANONYMOUS_MESSAGE_BYTES));
+        .add_service(engine_reports);
     let incoming = incoming.map_ok(|connection| connection.with_preface_timeout().closing_when_evicted());
     Ok(server.serve_with_incoming_shutdown(incoming, closing.cancelled_owned()).await?)
 }

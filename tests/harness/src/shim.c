@@ -1,5 +1,5 @@
 /* LD_PRELOAD library that makes a node's disk and clock fail. For tests only; tests/harness/src/shim.rs builds and controls
- * it. Environment variables turn its four parts on:
+ * it. Environment variables turn its parts on:
  *
  * Lost writes: PREFIXD_SHIM_DATA and PREFIXD_SHIM_JOURNAL name two directories. Before a file or directory below the first is
  * changed, what undoes the change is written to the second; an fsync removes it again. After a SIGKILL the journal holds what a
@@ -16,6 +16,8 @@
  * Wrong clocks: PREFIXD_SHIM_CLOCK names a file of eight bytes, the offset of the wall clock in microseconds. It may change at
  * any time. The monotonic clock stays right.
  *
+ * Large machines: PREFIXD_SHIM_CORES is the number of cores that the process sees.
+ *
  * No change may happen without its journal entry: a call that the library doesn't support ends the process.
  */
 #define _GNU_SOURCE
@@ -25,6 +27,7 @@
 #include <fcntl.h>
 #include <limits.h>
 #include <pthread.h>
+#include <sched.h>
 #include <stdatomic.h>
 #include <stdarg.h>
 #include <stdint.h>
@@ -106,6 +109,17 @@ __attribute__((constructor)) static void begin(void) {
         close(fd);
         clock_offset_us = at;
     }
+}
+
+/* ---- the cores ---- */
+
+EXPORT int sched_getaffinity(pid_t process, size_t bytes, cpu_set_t *set) {
+    REAL(int, sched_getaffinity, (pid_t, size_t, cpu_set_t *));
+    const char *cores = getenv("PREFIXD_SHIM_CORES");
+    if (!cores) return real_sched_getaffinity(process, bytes, set);
+    CPU_ZERO_S(bytes, set);
+    for (int core = 0; core < atoi(cores); core++) CPU_SET_S(core, bytes, set);
+    return 0;
 }
 
 /* ---- the wall clock ---- */

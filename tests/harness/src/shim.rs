@@ -37,6 +37,11 @@ fn preload(node: &mut Node, library: &Path, variable: &str, value: &Path) {
     node.env.push((variable.into(), value.display().to_string()));
 }
 
+/// Returns the environment variables with which a process sees this many cores.
+pub fn variables_for_cores(cores: usize) -> [(String, String); 2] {
+    [("LD_PRELOAD".into(), library().display().to_string()), ("PREFIXD_SHIM_CORES".into(), cores.to_string())]
+}
+
 /// A node's wall clock, which can be set wrong while the node runs.
 pub struct WallClock(File);
 

@@ -1,7 +1,7 @@
 //! SIGHUP reloads the files of a node, and never ends the process.
 
 use axum::http::{StatusCode, Uri};
-use prefixd_harness::cluster::Cluster;
+use prefixd_harness::cluster::{Cluster, WAIT_LIMIT};
 use prefixd_harness::findings::findings_text;
 use prefixd_test_support::certs::TestFiles;
 use rustix::process::Signal;
@@ -71,19 +71,39 @@ async fn list_pods(uri: Uri) -> (StatusCode, String) {
     (StatusCode::OK, json!({"metadata": {"resourceVersion": "1"}, "items": []}).to_string())
 }
 
+fn kubeconfig(server: &str) -> String {
+    let config = json!({
+        "current-context": "test",
+        "contexts": [{"name": "test", "context": {"cluster": "test"}}],
+        "clusters": [{"name": "test", "cluster": {"server": server}}],
+    });
+    config.to_string()
+}
+
+#[tokio::test]
+async fn a_watch_uses_a_proxy_without_a_scheme() {
+    let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let files = TestFiles::new();
+    let mut cluster = Cluster::new(1, &["--engines=pods://first:80?a=b"]);
+    let node = &mut cluster.nodes[0];
+    node.env.push(("KUBECONFIG".into(), files.write("kubeconfig", &kubeconfig("http://api.invalid"))));
+    node.env.push(("HTTPS_PROXY".into(), proxy.local_addr().unwrap().to_string()));
+    node.start();
+    assert!(tokio::time::timeout(WAIT_LIMIT, proxy.accept()).await.is_ok(), "{}", node.log());
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watches_of_pods_start_and_end_with_their_sources() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let kubeconfig = json!({
-        "current-context": "test",
-        "contexts": [{"name": "test", "context": {"cluster": "test"}}],
-        "clusters": [{"name": "test", "cluster": {"server": format!("http://{}", listener.local_addr().unwrap())}}],
-    });
+    let kubeconfig = kubeconfig(&format!("http://{}", listener.local_addr().unwrap()));
     tokio::spawn(axum::serve(listener, axum::Router::new().fallback(list_pods)).into_future());
     let files = TestFiles::new();
     let mut cluster =
         Cluster::new(1, &["--config", &files.write("settings", "engines = ''"), "--reload-interval", "20ms"]);
-    cluster.nodes[0].env.push(("KUBECONFIG".into(), files.write("kubeconfig", &kubeconfig.to_string())));
+    cluster.nodes[0].env.push(("KUBECONFIG".into(), files.write("kubeconfig", &kubeconfig)));
+    // As in a company's network, there is a proxy, from which the API server is exempt.
+    cluster.nodes[0].env.push(("HTTPS_PROXY".into(), "http://proxy.invalid:3128".into()));
+    cluster.nodes[0].env.push(("NO_PROXY".into(), "127.0.0.1".into()));
     cluster.start().await;
     for (namespace, expected) in [
         ("first", &["first:80?a=b has no ready pod"][..]),

@@ -29,7 +29,13 @@ const MAX_BATCH: usize = 1_024;
 /// # Errors
 /// There is neither a service account nor a kubeconfig.
 pub async fn connect(flag: &str) -> anyhow::Result<Client> {
-    Client::try_default().await.with_context(|| format!("{flag} needs access to Kubernetes"))
+    let context = || format!("{flag} needs access to Kubernetes");
+    let mut config = kube::Config::infer().await.with_context(context)?;
+    // kubectl and curl also accept a proxy without a scheme.
+    if let Some(proxy) = config.proxy_url.as_mut().filter(|proxy| proxy.scheme().is_none()) {
+        *proxy = format!("http://{proxy}").parse().with_context(context)?;
+    }
+    Client::try_from(config).with_context(context)
 }
 
 /// The operations that currently fail. Clones share the same record.

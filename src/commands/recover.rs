@@ -1,6 +1,7 @@
 //! `prefixd recover`: creates a new one-node cluster from the data directory of a node whose cluster has lost its quorum
 //! for good. Shows what would be lost, and changes nothing without --yes.
 
+use super::restore::write_offline;
 use crate::error::usage;
 use crate::print;
 use anyhow::{Result, anyhow, bail};
@@ -15,7 +16,6 @@ use serde_json::json;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
-use tokio::task::spawn_blocking;
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
@@ -95,7 +95,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let peers = args.peers().map_err(usage)?;
     let tls = args.tls().map_err(usage)?;
     let data_dir = args.data_dir.clone();
-    let disk = spawn_blocking(move || SurvivingDisk::open(&data_dir)).await??;
+    let disk = write_offline(&args.data_dir, move || SurvivingDisk::open(&data_dir)).await??;
     let summary = disk.summary();
     if !args.json {
         print::line(&describe(&summary));
@@ -113,7 +113,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     if !confirmed {
         bail!("nothing was changed; run this again with --yes to recover this disk");
     }
-    let recovered = spawn_blocking(move || disk.recover()).await??;
+    let recovered = write_offline(&args.data_dir, move || disk.recover()).await??;
     if args.json {
         print::line(&print::pretty_json(&json!({
             "node_name": summary.node_name, "node_id": format!("{:016x}", summary.node_id),

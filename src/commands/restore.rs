@@ -6,6 +6,7 @@ use anyhow::Result;
 use prefixd_raft::backup::{BackupAge, Ids, Restored, restore};
 use prefixd_server::config::parse;
 use prefixd_server::time_format::duration;
+use prefixd_storage::keeping_owner;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -44,9 +45,18 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let file = args.file.clone();
     let dir = args.data_dir.clone();
     let name = args.node_name.clone();
-    let restored = tokio::task::spawn_blocking(move || restore(&file, &dir, &name, Ids::random())).await??;
+    let restored = write_offline(&args.data_dir, move || restore(&file, &dir, &name, Ids::random())).await??;
     print::line(&if args.json { to_json(&restored) } else { to_text(&args.data_dir, &restored) });
     Ok(ExitCode::SUCCESS)
+}
+
+/// Runs blocking work on the data directory of a stopped node. The files stay usable for the node's user after `sudo`.
+pub(super) async fn write_offline<T: Send + 'static>(
+    data_dir: &Path,
+    write: impl FnOnce() -> T + Send + 'static,
+) -> Result<T> {
+    let data_dir = data_dir.to_owned();
+    Ok(tokio::task::spawn_blocking(move || keeping_owner(&data_dir, write)).await??)
 }
 
 /// Describes the age of a backup, and how many of its `entries` have expired since.

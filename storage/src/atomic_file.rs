@@ -2,9 +2,10 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use rustix::fs::{Advice, fadvise};
+use rustix::fs::{Advice, OFlags, fadvise};
 
 /// Syncs a directory, which makes created, renamed and removed entries durable.
 ///
@@ -14,6 +15,11 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
+/// Creates or truncates a file, but not the target of a symbolic link: root may be writing in a user's directory.
+pub(crate) fn create_without_following(path: &Path) -> io::Result<File> {
+    File::options().write(true).create(true).truncate(true).custom_flags(OFlags::NOFOLLOW.bits() as i32).open(path)
+}
+
 /// Replaces the content of `path`, durable on return. After a crash the file has the old or the new content.
 /// Calls for the same path must not overlap, because they share the temporary file.
 ///
@@ -21,7 +27,7 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
 /// An I/O error.
 pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = path.with_added_extension("tmp");
-    let mut file = File::create(&temporary)?;
+    let mut file = create_without_following(&temporary)?;
     file.write_all(bytes)?;
     file.sync_all()?;
     drop(file);
@@ -104,5 +110,15 @@ mod tests {
         remove_durably(&path).unwrap();
         remove_durably(&path).unwrap();
         assert_eq!(read_synced(&path, 10).unwrap(), None);
+    }
+
+    #[test]
+    fn does_not_write_through_a_symbolic_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = dir.path().join("target");
+        fs::write(&target, b"kept").unwrap();
+        std::os::unix::fs::symlink(&target, dir.path().join("unit.tmp")).unwrap();
+        write_atomically(&dir.path().join("unit"), b"new").unwrap_err();
+        assert_eq!(fs::read(&target).unwrap(), b"kept");
     }
 }

@@ -26,11 +26,13 @@ use crate::identity::{Identity, IdentityError, Promise};
 use crate::log::{LogOptions, OpenError, RedbLog, STORE_FILE_NAME, WITNESS_FILE_NAME, is_unused_witness};
 
 mod damaged;
+mod owner;
 mod restoring;
 mod space;
 mod watch;
 
 pub use damaged::{damaged_dirs_need_attention, move_damaged_files, next_damaged_dir};
+pub use owner::{check_owner, keeping_owner};
 pub use space::{disk_free_bytes, stored_bytes};
 pub use watch::DataDirWatch;
 
@@ -216,7 +218,9 @@ impl DataDir {
         let lock = take_lock(path)?;
         // Again, because a restore may have begun between the first check and the lock.
         restoring::refuse_unfinished(path)?;
-        sync_dir(path).and_then(|()| sync_dir(parent(path))).map_err(DataDirError::io(path))?;
+        for dir in [path, parent(path)] {
+            sync_dir(dir).map_err(DataDirError::io(dir))?;
+        }
         let exists = |name: &str| path.join(name).try_exists().map_err(DataDirError::io(&path.join(name)));
         let presence = Presence {
             witness: exists(WITNESS_FILE_NAME)?,

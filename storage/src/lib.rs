@@ -25,8 +25,9 @@ mod small_disk;
 pub use backup::{BackupEnd, BackupError, BackupHeader, BackupReader, BackupWriter};
 pub use codec::CodecError;
 pub use data_dir::{
-    DataDir, DataDirError, DataDirWatch, DirProblem, Presence, damaged_dirs_need_attention, disk_free_bytes,
-    identity_path, move_damaged_files, next_damaged_dir, peer_disks_path, snapshots_path, stored_bytes,
+    DataDir, DataDirError, DataDirWatch, DirProblem, Presence, check_owner, damaged_dirs_need_attention,
+    disk_free_bytes, identity_path, keeping_owner, move_damaged_files, next_damaged_dir, peer_disks_path,
+    snapshots_path, stored_bytes,
 };
 pub use failure::{FailureKind, StorageFailure};
 pub use identity::{Identity, IdentityError, PeerDisk, PeerDisks, Promise, PromisedMember};

@@ -10,8 +10,8 @@ use crate::state::apply_thread::AppliedState;
 use crate::state::snapshot_codec::log_set_aside;
 use crate::state::snapshot_load::{LoadedSnapshot, load_snapshot};
 use prefixd_storage::{
-    CodecError, DataDir, Identity, IdentityError, PeerDisks, RedbLog, SnapshotStore, identity_path, peer_disks_path,
-    snapshots_path,
+    CodecError, DataDir, Identity, IdentityError, PeerDisks, RedbLog, SnapshotStore, check_owner, identity_path,
+    peer_disks_path, snapshots_path,
 };
 use std::path::Path;
 
@@ -96,7 +96,8 @@ pub(super) fn open_disk(
 /// Locks the data directory, initialises it if it is empty, and checks that this node can use it.
 fn open_and_check(config: &NodeConfig, callbacks: &LogCallbacks) -> Result<DataDir, OpenDiskError> {
     let unusable = |error| OpenDiskError::from_data_dir(&config.data_dir, error);
-    check_release_and_owner(config)?;
+    check_owner(&config.data_dir).map_err(unusable)?;
+    check_release_and_name(config)?;
     let mut data_dir = DataDir::open(&config.data_dir).map_err(unusable)?;
     if data_dir.presence().is_unused() {
         let identity = new_identity(config);
@@ -119,7 +120,7 @@ fn new_identity(config: &NodeConfig) -> Identity {
 }
 
 /// Refuses the directory of another release or another node, which must not count as damaged even if it lacks a file.
-fn check_release_and_owner(config: &NodeConfig) -> Result<(), OpenDiskError> {
+fn check_release_and_name(config: &NodeConfig) -> Result<(), OpenDiskError> {
     let data_dir = &config.data_dir;
     let unusable = |error: IdentityError| OpenDiskError::from_data_dir(data_dir, error.into());
     if let Some(error) = SnapshotStore::find_later_format(&snapshots_path(data_dir)) {

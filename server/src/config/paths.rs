@@ -24,6 +24,7 @@ pub(crate) fn check_paths(config: &Config) -> anyhow::Result<()> {
 
 /// Checks that the data directory is writable, or can be created.
 pub(crate) fn check_data_dir(settings: &Settings) -> anyhow::Result<()> {
+    prefixd_storage::check_owner(&settings.data_dir).context("--data-dir")?;
     // If no part of a relative path exists, it is created in the working directory.
     let existing = settings.data_dir.ancestors().find(|path| path.exists());
     check_writable_dir(existing.unwrap_or(Path::new("."))).context("--data-dir")

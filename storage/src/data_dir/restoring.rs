@@ -4,16 +4,16 @@
 //! and the last one that is removed, so an interrupted restore is always recognized: no node starts on it, and the next
 //! restore begins again.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::atomic_file::{parent, remove_durably, sync_dir};
+use crate::atomic_file::{create_without_following, parent, remove_durably, sync_dir};
 use crate::data_dir::{DataDir, DataDirError, DirProblem, LOCK_FILE_NAME, Presence, SNAPSHOTS_DIR_NAME, take_lock};
 
 const MARKER_FILE_NAME: &str = "restoring";
 /// Directory that ext file systems have in their root.
-const LOST_AND_FOUND: &str = "lost+found";
+pub(super) const LOST_AND_FOUND: &str = "lost+found";
 
 /// Refuses a directory with an interrupted restore.
 pub(super) fn refuse_unfinished(path: &Path) -> Result<(), DataDirError> {
@@ -42,7 +42,7 @@ impl DataDir {
         let lock = take_lock(path)?;
         check_restorable(path)?;
         let marker = path.join(MARKER_FILE_NAME);
-        File::create(&marker).and_then(|file| file.sync_all()).map_err(DataDirError::io(&marker))?;
+        create_without_following(&marker).and_then(|file| file.sync_all()).map_err(DataDirError::io(&marker))?;
         sync_dir(path).and_then(|()| sync_dir(parent(path))).map_err(DataDirError::io(path))?;
         let dir = DataDir { path: path.to_owned(), presence: Presence::default(), lock };
         dir.remove_data().map_err(DataDirError::io(path))?;

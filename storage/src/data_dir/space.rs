@@ -2,11 +2,12 @@
 
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::statvfs;
 
 use super::NODE_FILE_NAMES;
+use super::restoring::LOST_AND_FOUND;
 
 /// Returns the free bytes of the file system of `path`, without those reserved for root.
 ///
@@ -19,15 +20,23 @@ pub fn disk_free_bytes(path: &Path) -> io::Result<u64> {
 
 /// Returns the size of the files that a node reads at its start. Blocks on the file system.
 pub fn stored_bytes(data_dir: &Path) -> u64 {
-    NODE_FILE_NAMES.iter().map(|name| tree_bytes(&data_dir.join(name))).sum()
+    node_files(data_dir).iter().filter(|(_, metadata)| !metadata.is_dir()).map(|(_, metadata)| metadata.len()).sum()
 }
 
-/// Returns the size of a file, or of all files below a directory. Missing and unreadable files are skipped.
-fn tree_bytes(path: &Path) -> u64 {
-    let Ok(metadata) = fs::symlink_metadata(path) else { return 0 };
-    if !metadata.is_dir() {
-        return metadata.len();
+/// Lists the files and directories of a node, without following symbolic links. Unreadable ones are skipped.
+pub(super) fn node_files(data_dir: &Path) -> Vec<(PathBuf, fs::Metadata)> {
+    let mut found = Vec::new();
+    let mut pending = Vec::from(NODE_FILE_NAMES.map(|name| data_dir.join(name)));
+    while let Some(path) = pending.pop() {
+        let Ok(metadata) = fs::symlink_metadata(&path) else { continue };
+        if metadata.is_dir()
+            && let Ok(entries) = fs::read_dir(&path)
+        {
+            pending.extend(
+                entries.flatten().filter(|entry| entry.file_name() != LOST_AND_FOUND).map(|entry| entry.path()),
+            );
+        }
+        found.push((path, metadata));
     }
-    let Ok(entries) = fs::read_dir(path) else { return 0 };
-    entries.flatten().map(|entry| tree_bytes(&entry.path())).sum()
+    found
 }

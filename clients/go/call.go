@@ -6,6 +6,7 @@ import (
 	"math"
 	"math/rand/v2"
 	"strconv"
+	"strings"
 	"sync"
 	"time"
 
@@ -153,9 +154,22 @@ func isRetryable(err error) bool {
 	case codes.Canceled:
 		// The answer of a node that noticed the deadline first.
 		return true
+	case codes.Internal, codes.Unknown:
+		return isBrokenStream(status.Convert(err).Message())
 	default:
 		return false
 	}
+}
+
+// isBrokenStream returns true for the messages with which gRPC reports a stream that ended without the node's status.
+// A proxy ends its streams in this way when their node dies. These errors have no type or code of their own.
+func isBrokenStream(message string) bool {
+	for _, words := range []string{"RST_STREAM", "without sending trailers", "unexpected EOF"} {
+		if strings.Contains(message, words) {
+			return true
+		}
+	}
+	return false
 }
 
 // pause returns the random pause after a failed attempt, the first of which is 1.

@@ -1,8 +1,9 @@
 //! The rules of `docs/index/client-failover.md`, with nodes that are stale, silent or slow.
 
 use crate::driver::{BLOCK_TOKENS, Driver, Language, prompt};
-use crate::fake_node::{Behavior, FakeNode};
+use crate::fake_node::{Behavior, FakeNode, ProxyFailure};
 use futures::future::join_all;
+use h2::Reason;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -110,4 +111,29 @@ pub async fn calls_survive_goaway(languages: &[Language]) {
         }
     })
     .await;
+}
+
+pub async fn calls_survive_the_death_of_a_node_behind_a_proxy(languages: &[Language]) {
+    let mut failures = vec![ProxyFailure::EndAfterHeaders];
+    failures.extend([429, 502, 503, 504].map(ProxyFailure::ErrorPage));
+    for reason in [Reason::NO_ERROR, Reason::PROTOCOL_ERROR, Reason::INTERNAL_ERROR, Reason::CANCEL] {
+        failures.push(ProxyFailure::ResetBeforeHeaders(reason));
+        failures.push(ProxyFailure::ResetAfterHeaders(reason));
+        failures.push(ProxyFailure::ResetWithinMessage(reason));
+    }
+    let proxy = FakeNode::start(Behavior::Healthy).await;
+    let mut errors = Vec::new();
+    for language in languages {
+        let mut driver = Driver::start(*language, std::slice::from_ref(&proxy.address), BLOCK_TOKENS).await;
+        for failure in &failures {
+            for call in [lookup(), json!({"op": "publish", "replica": "r1"})] {
+                proxy.set(Behavior::FailingOnce(*failure));
+                let answer = driver.call(call).await;
+                if !answer["error"].is_null() {
+                    errors.push(format!("the {} client, after {failure:?}: {answer}", driver.client));
+                }
+            }
+        }
+    }
+    assert!(errors.is_empty(), "{errors:#?}");
 }

@@ -1,8 +1,8 @@
 //! A node whose staleness and speed a test controls. It accepts every write, and names itself in each lookup.
 
 use bytes::Bytes;
-use h2::RecvStream;
 use h2::server::SendResponse;
+use h2::{Reason, RecvStream};
 use prefixd_proto::engine::{RegisterResponse, ReportResponse, report_response};
 use prefixd_proto::inferencecache::{Ack, LookupRouteResponse};
 use prost::Message;
@@ -23,6 +23,20 @@ pub enum Behavior {
     Silent,
     /// Sends GOAWAY with each answer.
     Closing,
+    /// Fails one call, and is healthy afterwards.
+    FailingOnce(ProxyFailure),
+}
+
+/// How a proxy ends a call whose node has died.
+#[derive(Clone, Copy, Debug)]
+pub enum ProxyFailure {
+    /// An HTTP status with a page, as from NGINX.
+    ErrorPage(u16),
+    ResetBeforeHeaders(Reason),
+    ResetAfterHeaders(Reason),
+    ResetWithinMessage(Reason),
+    /// The stream ends without trailers.
+    EndAfterHeaders,
 }
 
 /// A server that runs until the end of the test.
@@ -66,6 +80,9 @@ impl FakeNode {
             if matches!(behavior, Behavior::Closing) {
                 connection.graceful_shutdown();
             }
+            if matches!(behavior, Behavior::FailingOnce(_)) {
+                self.set(Behavior::Healthy);
+            }
             let message = self.message(request.uri().path());
             tokio::spawn(answer(request, respond, behavior, message));
         }
@@ -102,6 +119,7 @@ async fn answer(
         Behavior::Stale(ms) => stale_ms = ms,
         Behavior::Slow(delay) => tokio::time::sleep(delay).await,
         Behavior::Silent => std::future::pending::<()>().await,
+        Behavior::FailingOnce(failure) => return fail(respond, failure).await,
     }
     let head = Response::builder().header("content-type", "application/grpc").header("x-prefixd-stale-ms", stale_ms);
     let mut stream = respond.send_response(head.body(()).unwrap(), false)?;
@@ -113,4 +131,28 @@ async fn answer(
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
     stream.send_trailers(trailers)
+}
+
+async fn fail(mut respond: SendResponse<Bytes>, failure: ProxyFailure) -> Result<(), h2::Error> {
+    let head = Response::builder().header("content-type", "application/grpc").body(()).unwrap();
+    let (reason, data) = match failure {
+        ProxyFailure::ErrorPage(status) => {
+            let head = Response::builder().status(status).header("content-type", "text/html").body(()).unwrap();
+            return respond.send_response(head, false)?.send_data(Bytes::from("<html>Error</html>"), true);
+        }
+        ProxyFailure::EndAfterHeaders => return respond.send_response(head, false)?.send_data(Bytes::new(), true),
+        ProxyFailure::ResetBeforeHeaders(reason) => {
+            respond.send_reset(reason);
+            return Ok(());
+        }
+        ProxyFailure::ResetAfterHeaders(reason) => (reason, Bytes::new()),
+        // The first of nine bytes.
+        ProxyFailure::ResetWithinMessage(reason) => (reason, Bytes::from_static(&[0, 0, 0, 0, 9, 0])),
+    };
+    let mut stream = respond.send_response(head, false)?;
+    stream.send_data(data, false)?;
+    // A reset discards the frames that h2 hasn't written yet, and h2 doesn't tell when it has.
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    stream.send_reset(reason);
+    Ok(())
 }

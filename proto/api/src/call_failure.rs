@@ -16,6 +16,17 @@ const MESSAGE_TOO_LARGE: &str = "message length too large";
 /// TLS alerts of a server that doesn't accept the client's certificate.
 const REJECTED_CERTIFICATE: [&str; 4] = ["UnknownCA", "DecryptError", "BadCertificate", "CertificateUnknown"];
 
+/// Parts of the messages with which tonic reports a response that ended without the peer's status, or the error page
+/// of a proxy. A proxy responds in this way when its node dies. These errors have no source or code of their own.
+const BROKEN_RESPONSE: [&str; 6] = [
+    "missing grpc-status trailer",
+    "Unexpected EOF decoding stream",
+    "response with status: 429",
+    "response with status: 502",
+    "response with status: 503",
+    "response with status: 504",
+];
+
 /// Port for which a call was intended.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum ServerPort {
@@ -73,7 +84,9 @@ impl CallFailure {
         if status.source().is_some() {
             return Self::Broken(innermost_message());
         }
+        let is_broken_response = BROKEN_RESPONSE.iter().any(|words| status.message().contains(words));
         match status.code() {
+            Code::Internal | Code::Unknown if is_broken_response => Self::Broken(innermost_message()),
             // tonic's server cancels a call at the caller's deadline. A node cancels no other call that is awaited.
             Code::Cancelled => Self::Deadline,
             Code::Unimplemented if status.message().is_empty() => Self::UnknownCall,

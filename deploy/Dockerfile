@@ -1,34 +1,15 @@
 # syntax=docker/dockerfile:1
 # Image of one node: the prefixd binary, its licence and the C library. No shell, no package manager, no root.
 #   docker build -f deploy/Dockerfile -t prefixd:0.1.0 .
-#   docker build -f deploy/Dockerfile --target debug-info --output . .     # prefixd.dwp, for debuggers
 ARG RUST_IMAGE=docker.io/library/rust:1.95.0-slim-bookworm
 ARG BASE_IMAGE=gcr.io/distroless/cc-debian12:nonroot
 
-# The manifests alone, with an empty source for every crate.
-FROM ${RUST_IMAGE} AS manifests
-WORKDIR /src
-COPY . .
-RUN find . -type f ! -name Cargo.toml ! -name Cargo.lock -delete \
-    && for manifest in $(find . -name Cargo.toml); do \
-         mkdir -p "$(dirname "$manifest")/src" && : > "$(dirname "$manifest")/src/lib.rs"; \
-       done \
-    && printf 'fn main() {}\n' | tee src/main.rs > proto/build.rs
-
-# Dependencies: this layer is built again only when a manifest or Cargo.lock changes.
 FROM ${RUST_IMAGE} AS build
 WORKDIR /src
-COPY --from=manifests /src ./
-RUN cargo build --profile dist --locked --bin prefixd
 COPY . .
-# Cargo compares times of modification; the sources may be older than the empty ones that were just compiled.
-RUN find . -name '*.rs' -not -path './target/*' -exec touch {} + \
-    && cargo build --profile dist --locked --bin prefixd \
-    && install -D -t /out target/dist/prefixd target/dist/prefixd.dwp \
+RUN cargo build --release --locked --bin prefixd \
+    && install -D -t /out target/release/prefixd \
     && install -d /out/data
-
-FROM scratch AS debug-info
-COPY --from=build /out/prefixd.dwp /
 
 # The Debian release of the build image, for its C library. The default user of the base image has no permissions.
 FROM ${BASE_IMAGE} AS image

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Builds the final stage of the Dockerfile around an existing binary and runs it, without a container engine and without a
 # registry: buildah works in a chroot, and the base image is made from this machine's C library. Needs root and buildah.
+# The build stage would take half an hour, so the script only checks that Cargo finds its files there.
 #
 #   deploy/check-image.sh [BINARY [ARCHIVE THIRD_PARTY_LICENSES]]      default: target/debug/prefixd
 #
@@ -15,6 +16,18 @@ image=docker.io/library/prefixd:$version
 base=localhost/prefixd-check-base:$$
 store=(--root "$work/storage" --runroot "$work/run" --storage-driver vfs)
 trap 'buildah "${store[@]}" rm --all >/dev/null 2>&1 || true; rm -rf "$work"' EXIT
+
+echo "== sources of the build stage"
+printf 'FROM scratch\nCOPY . .\n' >"$work/Dockerfile"
+buildah "${store[@]}" build --quiet --isolation chroot --output "$work/sources" -f "$work/Dockerfile" . >/dev/null
+# Unlike `cargo metadata`, this command rejects the same manifests as `cargo build`.
+cargo fetch --quiet --locked --target host-tuple --manifest-path "$work/sources/Cargo.toml"
+# Beside a binary, Cargo lists the files from which it was compiled.
+if [ -e "$binary.d" ]; then
+    for source in $(cut -d: -f2- "$binary.d" | xargs realpath --canonicalize-missing --relative-base=. | grep -Ev '^(/|target/)'); do
+        [ -e "$work/sources/$source" ] || { echo ".dockerignore excludes $source" >&2; exit 1; }
+    done
+fi
 
 echo "== base image from the C library of this machine"
 mkdir -p "$work/base" "$work/build/out/data"
@@ -41,7 +54,6 @@ buildah "${store[@]}" commit --quiet "$container" "$base" >/dev/null
 
 echo "== final stage of deploy/Dockerfile"
 cp "$binary" "$work/build/out/prefixd"
-touch "$work/build/out/prefixd.dwp"
 buildah "${store[@]}" build --quiet --isolation chroot --pull-never --target image --build-arg "BASE_IMAGE=$base" \
     --build-context "build=$work/build" -f deploy/Dockerfile -t "$image" . >/dev/null
 

@@ -69,15 +69,12 @@ fn the_pods_of_the_rendered_file_are_consistent() {
 }
 
 #[test]
-fn the_image_is_built_from_all_crates_of_the_workspace() {
-    let (dockerfile, ignored) = (text("deploy/Dockerfile"), text(".dockerignore"));
+fn the_image_is_built_from_the_whole_context_with_the_supported_toolchain() {
+    let dockerfile = text("deploy/Dockerfile");
     let manifest: toml::Table = text("Cargo.toml").parse().expect("a manifest");
-    let members = manifest["workspace"]["members"].as_array().expect("members").clone();
-    assert!(dockerfile.contains("\nCOPY . .\n"), "the Dockerfile doesn't copy all that .dockerignore lets through");
-    for member in members.iter().filter_map(toml::Value::as_str) {
-        let folder = if member == "." { "src" } else { member };
-        assert!(ignored.contains(&format!("\n!{folder}\n")), ".dockerignore excludes {folder}");
-    }
+    // deploy/check-image.sh checks the context, which says nothing about a build with other files.
+    assert!(dockerfile.contains("\nCOPY . .\nRUN cargo build "), "the Dockerfile doesn't build the unchanged context");
+    assert_eq!(dockerfile.matches("cargo build").count(), 1);
     let version = manifest["workspace"]["package"]["rust-version"].as_str().expect("a version");
     assert!(dockerfile.contains(&format!("/rust:{version}.")), "the Dockerfile doesn't use Rust {version}");
     assert!(dockerfile.contains("\nUSER 65532:65532\n"));

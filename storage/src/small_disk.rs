@@ -20,7 +20,7 @@ pub(crate) fn mount(test: &str) -> Option<PathBuf> {
         .arg(format!("mount -t tmpfs -o size=16m none \"${MOUNT_POINT_VARIABLE}\" && exec \"$@\""))
         .arg("sh")
         .arg(std::env::current_exe().unwrap())
-        .args(["--exact", test, "--nocapture"])
+        .args(["--exact", test, "--include-ignored", "--nocapture"])
         .env(MOUNT_POINT_VARIABLE, directory.path())
         .output();
     let text = match output {

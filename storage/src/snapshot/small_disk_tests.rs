@@ -31,6 +31,7 @@ fn wait_for_free_space(disk: &Path) {
 }
 
 #[test]
+#[ignore = "needs user namespaces, to mount a small file system"]
 fn loses_only_the_new_snapshot_on_a_full_disk() {
     const NAME: &str = "snapshot::small_disk_tests::loses_only_the_new_snapshot_on_a_full_disk";
     let Some(disk) = crate::small_disk::mount(NAME) else { return };

@@ -11,6 +11,7 @@ use crate::log::tests::{create, open, options};
 use crate::log::{LogError, LogRecord, LogStore, OpenError, RedbLog, Vote};
 
 #[test]
+#[ignore = "needs user namespaces, to mount a small file system"]
 fn loses_nothing_on_a_full_disk() {
     let Some(disk) = crate::small_disk::mount("log::tests::small_disk::loses_nothing_on_a_full_disk") else { return };
     assert!(disk_free_bytes(&disk).unwrap() < 64 << 20, "not a small file system");

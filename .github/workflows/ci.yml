@@ -13,10 +13,14 @@ jobs:
     runs-on: ubuntu-latest
     container:
       image: rust:1-trixie
-      # The tests create namespaces and mount file systems.
-      options: --privileged
+      # The tests create namespaces and mount file systems, and wait until orphaned processes are gone.
+      options: --privileged --init
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
+      - name: Trust the checkout, which belongs to the user of the runner
+        run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: Swatinem/rust-cache@v2
+        with: { shared-key: ci, cache-on-failure: true }
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run

@@ -1,8 +1,7 @@
 name: nightly
 
+# These jobs have never run on GitHub. Add a schedule once a run that was started by hand has passed.
 on:
-  schedule:
-    - cron: "17 2 * * *"
   workflow_dispatch:
 
 permissions:
@@ -13,8 +12,8 @@ jobs:
     runs-on: ubuntu-latest
     container:
       image: rust:1-trixie
-      # The tests create namespaces and mount file systems.
-      options: --privileged
+      # The tests create namespaces and mount file systems, and wait until orphaned processes are gone.
+      options: --privileged --init
     timeout-minutes: 300
     strategy:
       fail-fast: false
@@ -48,5 +47,9 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with: { fetch-depth: 0 }
+      - name: Trust the checkout, which belongs to the user of the runner
+        run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: Swatinem/rust-cache@v2
+        with: { shared-key: ci, save-if: false }
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/nightly ${{ matrix.part }}

@@ -21,6 +21,8 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
+      - name: Trust the checkout, which belongs to the user of the runner
+        run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - run: deploy/release.sh
       - uses: actions/upload-artifact@v4
         with:

@@ -153,7 +153,7 @@ fn assert_detected_from(first_seed: u64, bug: PlantedBug, checks_disks: bool, ex
 fn detects_an_acknowledgement_before_the_sync() {
     // A leader stops if a follower has less than it acknowledged, which violates `Alive`.
     let without_disks = [Invariant::Committed, Invariant::Acknowledged, Invariant::Alive];
-    assert_detected_from(33, PlantedBug::AcknowledgeBeforeSync, false, &without_disks);
+    assert_detected_from(35, PlantedBug::AcknowledgeBeforeSync, false, &without_disks);
     assert_detected(PlantedBug::AcknowledgeBeforeSync, true, &[Invariant::OnQuorum]);
 }
 
@@ -165,12 +165,12 @@ fn detects_a_vote_that_is_not_persisted() {
 #[test]
 fn detects_a_vote_that_is_not_persisted_without_looking_at_disks() {
     let expected = [Invariant::OneLeader, Invariant::Committed, Invariant::Acknowledged];
-    assert_detected_from(576, PlantedBug::VoteNotPersisted, false, &expected);
+    assert_detected_from(835, PlantedBug::VoteNotPersisted, false, &expected);
 }
 
 #[test]
 fn detects_an_ignored_sync_failure() {
-    assert_detected_from(45, PlantedBug::FailedSyncIgnored, true, &[Invariant::OnQuorum]);
+    assert_detected_from(59, PlantedBug::FailedSyncIgnored, true, &[Invariant::OnQuorum]);
 }
 
 #[test]
@@ -180,5 +180,5 @@ fn detects_a_clock_that_is_read_while_applying() {
 
 #[test]
 fn detects_a_retry_that_restores_an_evicted_entry() {
-    assert_detected_from(63, PlantedBug::NewSessionPerRetry, false, &[Invariant::StaysEvicted]);
+    assert_detected_from(77, PlantedBug::NewSessionPerRetry, false, &[Invariant::StaysEvicted]);
 }

@@ -54,6 +54,11 @@ test *ARGS:
 ci *PARTS:
     .ci/run {{ PARTS }}
 
+# Run a program without privileges, as CI runs the quick tests
+[group('check')]
+unprivileged +COMMAND:
+    .ci/unprivileged {{ COMMAND }}
+
 # Run the long checks: new seeds, chaos, cluster, drift, loom, miri, fuzz, advisories, race, soak
 [group('check')]
 nightly *PARTS:

@@ -102,10 +102,10 @@ async fn turn_off_for_an_hour(cluster: &mut Cluster, producers: &[Producer], clo
     cluster.start().await;
     for producer in producers {
         // Entries expire with the first timestamp of the new leader. That needs no traffic, since it audits and sweeps.
-        let expected = NODES * producer.present_chains().min(MAX_LISTED_ERRORS);
+        let expected = NODES * producer.known_chains().min(MAX_LISTED_ERRORS);
         let attempt = async || {
             let mismatches = producer.mismatches(cluster).await;
-            let expired = mismatches.iter().filter(|mismatch| mismatch.contains("is Present, but")).count();
+            let expired = mismatches.iter().filter(|mismatch| mismatch.contains("matches 0 tokens")).count();
             if expired == expected { Ok(()) } else { Err(format!("{expired} of {expected} have expired")) }
         };
         cluster.wait("all chains to expire", attempt).await;

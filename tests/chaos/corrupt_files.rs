@@ -125,7 +125,7 @@ fn corrupt_all_snapshots(data_dir: &Path) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejoins_when_all_its_snapshots_are_corrupt() {
-    let mut cluster = Cluster::new(NODES as u32, &["--snapshot-log-entries=60", "--keep-log-entries=10"]);
+    let mut cluster = Cluster::new(NODES as u32, &["--snapshot-log-entries=60", "--keep-log-entries=10", NO_EXPIRY]);
     cluster.start().await;
     // Unchecked, since the node may show a purged log without its snapshot for a moment.
     let traffic = Traffic::start_unchecked(&cluster);

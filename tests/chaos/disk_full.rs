@@ -8,7 +8,7 @@ use prefixd_harness::http::metric;
 use prefixd_harness::options::rounds;
 use prefixd_harness::producer::Producer;
 use prefixd_harness::small_disks::SmallDisks;
-use prefixd_harness::traffic::Traffic;
+use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
 use prefixd_proto::admin::StatusResponse;
 use std::time::Instant;
 use tonic::Code;
@@ -47,7 +47,7 @@ async fn wait_healthy(cluster: &Cluster, traffic: &Traffic) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_writes_below_the_disk_reserve_and_resumes() {
-    let flags = ["--disk-reserve-bytes=24MiB", "--snapshot-log-entries=300", "--keep-log-entries=50"];
+    let flags = ["--disk-reserve-bytes=24MiB", "--snapshot-log-entries=300", "--keep-log-entries=50", NO_EXPIRY];
     let mut cluster = Cluster::new(NODES as u32, &flags);
     let disks = SmallDisks::mount(&mut cluster, 96);
     cluster.start().await;
@@ -102,7 +102,7 @@ async fn rejects_writes_below_the_disk_reserve_and_resumes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn survives_a_full_disk_without_a_restart() {
     // Without snapshots the log grows until the disk is full.
-    let flags = ["--disk-reserve-bytes=0", "--snapshot-log-entries=1000000"];
+    let flags = ["--disk-reserve-bytes=0", "--snapshot-log-entries=1000000", NO_EXPIRY];
     let mut cluster = Cluster::new(NODES as u32, &flags);
     let disks = SmallDisks::mount(&mut cluster, 128);
     cluster.start().await;

@@ -4,7 +4,7 @@
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::durations::Durations;
 use prefixd_harness::options::{is_long, rounds, seeded_rng, sized};
-use prefixd_harness::traffic::Traffic;
+use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
 use prefixd_proto::inferencecache::{CacheStateUpdate, PrefixEntry};
 use std::time::Instant;
 
@@ -40,7 +40,7 @@ async fn fill_index(cluster: &Cluster, entries: u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn catches_up_by_snapshot_after_the_log_was_purged() {
     let (seed, _) = seeded_rng();
-    let mut cluster = Cluster::new(NODES as u32, &["--snapshot-log-entries=100", "--keep-log-entries=20"]);
+    let mut cluster = Cluster::new(NODES as u32, &["--snapshot-log-entries=100", "--keep-log-entries=20", NO_EXPIRY]);
     cluster.start().await;
     fill_index(&cluster, if is_long() { 200_000 } else { 20_000 }).await;
     let traffic = Traffic::start(&cluster);

@@ -4,10 +4,10 @@
 use prefixd_harness::cluster::{Cluster, Node};
 use prefixd_harness::options::{rounds, seeded_rng};
 use prefixd_harness::shim::{FsyncError, Loss, UnsyncedWrites, library};
-use prefixd_harness::traffic::Traffic;
+use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
 
 const NODES: usize = 3;
-const FLAGS: [&str; 2] = ["--snapshot-log-entries=300", "--keep-log-entries=50"];
+const FLAGS: [&str; 3] = ["--snapshot-log-entries=300", "--keep-log-entries=50", NO_EXPIRY];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_fsync_ends_the_process_and_loses_nothing_acknowledged() {

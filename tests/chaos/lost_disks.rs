@@ -7,7 +7,7 @@ use prefixd_harness::command_line::ctl;
 use prefixd_harness::durations::Durations;
 use prefixd_harness::options::{rounds, seeded_rng, sized};
 use prefixd_harness::producer::Producer;
-use prefixd_harness::traffic::Traffic;
+use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
 use prefixd_proto::admin::StatusResponse;
 use rand::RngExt;
 use std::time::Instant;
@@ -40,7 +40,7 @@ async fn lose_disk(cluster: &mut Cluster, traffic: &Traffic, lost: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_an_empty_disk_rejoins_under_load() {
     let (seed, mut rng) = seeded_rng();
-    let mut cluster = Cluster::new(NODES as u32, &["--snapshot-log-entries=100", "--keep-log-entries=10"]);
+    let mut cluster = Cluster::new(NODES as u32, &["--snapshot-log-entries=100", "--keep-log-entries=10", NO_EXPIRY]);
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
     let (mut until_whole, total) = (Durations::default(), rounds(sized(1, 2), 10));

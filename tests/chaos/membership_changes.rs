@@ -4,13 +4,13 @@
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::command_line::{Output, ctl, ctl_ok};
 use prefixd_harness::options::{rounds, seeded_rng, sized};
-use prefixd_harness::traffic::Traffic;
+use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
 use prefixd_proto::admin::StatusResponse;
 use rand::RngExt;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-const FLAGS: [&str; 2] = ["--snapshot-log-entries=400", "--keep-log-entries=50"];
+const FLAGS: [&str; 3] = ["--snapshot-log-entries=400", "--keep-log-entries=50", NO_EXPIRY];
 
 /// Runs `prefixd ctl` against one node, which must refuse with a message that contains these parts.
 async fn assert_refused(cluster: &Cluster, node: usize, args: &[&str], parts: &[&str]) {

@@ -1,19 +1,20 @@
-//! Power loss: all nodes are killed at once, and writes that were not synced are lost, all of them or random sectors. A
-//! second test turns fsync off and must find the loss, which shows that the first one could.
+//! Power loss: all nodes are killed at once, and writes that were not synced are lost, all of them or random sectors. Two
+//! controls lose acknowledged writes on purpose, which shows that the checks would find a loss.
 
-use prefixd_harness::cluster::Cluster;
+use prefixd_harness::cluster::{Cluster, copy_dir};
 use prefixd_harness::durations::Durations;
 use prefixd_harness::options::{rounds, seeded_rng, sized};
 use prefixd_harness::producer::Producer;
-use prefixd_harness::shim::{Dropped, Loss, UnsyncedWrites, library};
-use prefixd_harness::traffic::Traffic;
+use prefixd_harness::shim::{Dropped, FsyncStall, Loss, UnsyncedWrites, library};
+use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
 use rand::RngExt;
 use rand::rngs::StdRng;
+use rustix::process::Signal;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 const NODES: usize = 3;
-const FLAGS: [&str; 2] = ["--snapshot-log-entries=300", "--keep-log-entries=50"];
+const FLAGS: [&str; 3] = ["--snapshot-log-entries=300", "--keep-log-entries=50", NO_EXPIRY];
 
 /// A cluster whose unsynced writes can be dropped. `fsync` is a value of PREFIXD_SHIM_FSYNC.
 fn cluster_with_unsynced_writes(library: &Path, fsync: &str) -> (Cluster, Vec<UnsyncedWrites>) {
@@ -34,6 +35,7 @@ async fn a_power_loss_loses_nothing_acknowledged() {
     let library = library();
     let (seed, mut rng) = seeded_rng();
     let (mut cluster, disks) = cluster_with_unsynced_writes(library, "honest");
+    let stalls: Vec<_> = cluster.nodes.iter_mut().map(|node| FsyncStall::install(node, library, "log.redb")).collect();
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
     let (mut until_write, mut writes, mut directory_changes) = (Durations::default(), 0, 0);
@@ -44,12 +46,18 @@ async fn a_power_loss_loses_nothing_acknowledged() {
         assert!(round < planned + 10, "no write was dropped, since all were synced");
         traffic.wait_acknowledged(&[0, 1, 2], 30, &cluster).await;
         tokio::time::sleep(Duration::from_millis(rng.random_range(0..700))).await;
-        (0..NODES).for_each(|node| traffic.node_down(node));
         let loss = if round % 2 == 0 { Loss::Random } else { Loss::All };
+        if loss == Loss::All {
+            // A sync is too short for a random kill to fall between it and an acknowledgment that came too early.
+            stalls.iter().for_each(FsyncStall::begin);
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+        (0..NODES).for_each(|node| traffic.node_down(node));
         for dropped in lose_power(&cluster, &disks, loss, &mut rng) {
             writes += dropped.writes;
             directory_changes += dropped.directory_changes;
         }
+        stalls.iter().for_each(FsyncStall::end);
         let started = Instant::now();
         cluster.start_all();
         (0..NODES).for_each(|node| traffic.writes_up(node));
@@ -104,4 +112,27 @@ async fn a_power_loss_without_fsync_is_detected() {
     let message = refused.iter().find_map(|log| log.lines().rfind(|line| line.contains("log.redb")));
     let message = message.unwrap_or_else(|| panic!("a log that was never synced was accepted: {refused:?}"));
     println!("CHAOS 3 | power loss without an fsync of the log | 1 round | refused: {message}");
+}
+
+/// Only the final check runs, because the invariant checker would notice the rollback by other means.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[should_panic(expected = "but matches 0 tokens")]
+async fn a_late_rollback_of_all_disks_is_detected() {
+    let mut cluster = Cluster::new(1, &FLAGS);
+    cluster.start().await;
+    let traffic = Traffic::start_unchecked(&cluster);
+    traffic.wait_acknowledged(&[0], 300, &cluster).await;
+    let copy = cluster.root().join("copy");
+    cluster.nodes[0].pause().await;
+    copy_dir(&cluster.nodes[0].data_dir, &copy);
+    cluster.nodes[0].signal(Signal::CONT);
+    traffic.wait_acknowledged(&[0], 3, &cluster).await;
+
+    traffic.node_down(0);
+    cluster.kill_all();
+    cluster.nodes[0].data_dir = copy;
+    cluster.start().await;
+    traffic.node_up(0);
+    traffic.wait_acknowledged(&[0], 150, &cluster).await;
+    traffic.finish(&cluster).await;
 }

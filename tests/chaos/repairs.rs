@@ -185,7 +185,8 @@ async fn a_survivor_is_recovered_despite_a_kill_and_a_lost_disk_joins_after_two_
         for node in 0..3 {
             assert_ne!(cluster.wait_voter(node).await.cluster_id, lost_id);
         }
-        producer.report_all(&cluster, 1, 10..12).await;
+        let next_chain = producer.known_chains() as u64;
+        producer.report_all(&cluster, 1, next_chain..next_chain + 2).await;
         cluster.assert_digests_equal().await;
         producer.assert_all_found(&cluster).await;
     }

@@ -154,7 +154,7 @@ fn recovers_from_partitions_that_lose_packets() {
 async fn slow_and_lossy_links_only_cost_time() {
     let _alone = crate::MACHINE.lock().await;
     let (seed, mut rng) = seeded_rng();
-    let (mut cluster, proxy) = Cluster::with_proxy(NODES as u32, &[], seed);
+    let (mut cluster, proxy) = Cluster::with_proxy(NODES as u32, &[NO_EXPIRY], seed);
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
     let (total, mut delayed_writes) = (rounds(sized(1, 2), 20), Durations::default());

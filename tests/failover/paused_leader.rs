@@ -4,7 +4,7 @@
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::durations::{Durations, ELECTION_MAX};
 use prefixd_harness::options::{is_long, rounds, seeded_rng, sized};
-use prefixd_harness::traffic::Traffic;
+use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
 use rand::RngExt;
 use rustix::process::Signal;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ const DEFAULT_PAUSES_MS: [(u64, u64); 3] = [(500, 900), (4_000, 6_000), (1_000, 
 async fn a_paused_leader_continues_without_stale_acknowledgements() {
     let _alone = crate::MACHINE.lock().await;
     let (seed, mut rng) = seeded_rng();
-    let mut cluster = Cluster::new(NODES as u32, &[]);
+    let mut cluster = Cluster::new(NODES as u32, &[NO_EXPIRY]);
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
     let (mut until_write, mut write_gaps, mut replaced) = (Durations::default(), Durations::default(), 0);

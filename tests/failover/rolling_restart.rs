@@ -5,7 +5,7 @@ use prefixd_client::{Client, ClientConfig};
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::durations::{Durations, ELECTION_MAX};
 use prefixd_harness::options::{rounds, seeded_rng, sized};
-use prefixd_harness::traffic::Traffic;
+use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
 use prefixd_proto::inferencecache::{CacheStateUpdate, LookupRouteRequest, PrefixEntry};
 use std::sync::Arc;
@@ -41,7 +41,7 @@ async fn look_up(endpoints: Vec<String>, stop: Arc<AtomicBool>) -> (u64, Vec<Str
 async fn a_rolling_restart_fails_no_lookup_and_hardly_delays_writes() {
     let _alone = crate::MACHINE.lock().await;
     let (seed, _) = seeded_rng();
-    let mut cluster = Cluster::new(NODES as u32, &["--snapshot-log-entries=400", "--keep-log-entries=100"]);
+    let mut cluster = Cluster::new(NODES as u32, &["--snapshot-log-entries=400", "--keep-log-entries=100", NO_EXPIRY]);
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
     let endpoints: Vec<String> = cluster.nodes.iter().map(|node| format!("{}:9090", node.host)).collect();

@@ -1,5 +1,8 @@
 //! Clients that remember what was acknowledged. An acknowledged report must be found on every node, and an acknowledged
 //! eviction must have removed it. A call without an acknowledgement may or may not have taken effect.
+//!
+//! No acknowledged write is ever repeated, and an eviction leaves a part of its chain. The loss of any acknowledged
+//! write therefore changes the answer to a lookup.
 
 use crate::cluster::{Cluster, WAIT_LIMIT};
 use crate::durations::Durations;
@@ -20,12 +23,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 /// Blocks of each reported chain.
-const BLOCKS: u64 = 16;
+const BLOCKS: u64 = 4;
 const BLOCK_TOKENS: i32 = 64;
-/// Chains that a producer reports round-robin: few enough to look all of them up, enough to fill more than a few pages.
-fn chain_count() -> usize {
-    sized(100, 600)
-}
+const CHAIN_TOKENS: i32 = BLOCK_TOKENS * BLOCKS as i32;
 
 /// A node gives up after ten seconds, and may be paused for twenty.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,6 +34,8 @@ pub const MAX_LISTED_ERRORS: usize = 20;
 const MIN_PAUSE: Duration = Duration::from_millis(4);
 const MAX_PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(20);
+/// A producer slows down as its chains accumulate, so that a long run can look all of them up.
+const PAUSE_PER_CHAIN: Duration = Duration::from_micros(10);
 
 /// Pause after a call that took this long. It grows when the machine is busy, so that the traffic of tests that run at
 /// the same time leaves CPU time for their scenarios.
@@ -41,24 +43,31 @@ fn pause_after(call: Duration) -> Duration {
     (call * 4).clamp(MIN_PAUSE, MAX_PAUSE)
 }
 
-/// Known state of a reported chain.
+/// State of a chain whose report was acknowledged.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum ChainState {
-    /// The last report was acknowledged: all blocks must be found.
+enum ChainState {
     Present,
-    /// The eviction was acknowledged after the report.
-    Evicted,
-    /// The last call was not acknowledged.
-    Unknown,
+    /// The eviction of its last block was sent, but not acknowledged.
+    MaybeShortened,
+    /// The eviction of its last block was acknowledged.
+    Shortened,
+}
+
+impl ChainState {
+    /// True if a lookup of the chain may match this many tokens.
+    fn allows(self, matched_tokens: i32) -> bool {
+        match self {
+            Self::Present => matched_tokens == CHAIN_TOKENS,
+            Self::MaybeShortened => Self::Present.allows(matched_tokens) || Self::Shortened.allows(matched_tokens),
+            Self::Shortened => matched_tokens == CHAIN_TOKENS - BLOCK_TOKENS,
+        }
+    }
 }
 
 #[derive(Copy, Clone, Debug)]
 struct KnownChain {
     state: ChainState,
     since: Instant,
-    /// The run of the node in which a call about the chain was not acknowledged. Within one run a node keeps the order
-    /// of its calls; a call of an earlier run may still be on its way and take effect at any time.
-    unanswered_in: Option<u64>,
 }
 
 #[derive(Copy, Clone, Debug)]
@@ -160,7 +169,7 @@ impl Producer {
             replica_id: "replica".into(),
             model_id: "model".into(),
             tenant_id: self.tenant(),
-            prefix_hash: block_hash(self.number, chain, 0).into(),
+            prefix_hash: block_hash(self.number, chain, BLOCKS - 1).into(),
             ..Default::default()
         }
     }
@@ -177,8 +186,7 @@ impl Producer {
         }
     }
 
-    /// Reports [`chain_count`] chains to a node, again and again until `stop`, and evicts every fourth after its
-    /// acknowledgement. A chain whose state can't become certain any more is replaced by a new one.
+    /// Reports one new chain after another to a node until `stop`, and evicts the last block of every fourth chain.
     pub async fn run(
         self,
         mut client: InferenceCacheClient<Channel>,
@@ -186,23 +194,14 @@ impl Producer {
         available: Availability,
         stop: Arc<AtomicBool>,
     ) {
-        let mut chains: Vec<u64> = (0..chain_count() as u64).collect();
-        let mut next = chains.len() as u64;
+        let mut unused_chains = 0..;
         let mut previous_run = available.run(node);
-        for at in (0..chains.len()).cycle() {
-            if stop.load(Ordering::SeqCst) {
-                return;
-            }
+        while !stop.load(Ordering::SeqCst) {
             let Some(run) = available.run(node) else {
                 tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
                 continue;
             };
-            if self.may_change_later(chains[at], run) {
-                chains[at] = next;
-                next += 1;
-            }
-            let chain = chains[at];
-            self.begin_call(chain, ChainState::Present, run);
+            let chain = unused_chains.next().unwrap();
             let began = Instant::now();
             let report = with_timeout(client.report_cache_state(tokio_stream::once(self.update(chain)))).await;
             let accepted = report.map(|ack| ack.into_inner().accepted);
@@ -211,38 +210,23 @@ impl Producer {
             let used_old_connection = is_first_call && accepted.as_ref().is_err_and(is_broken_connection);
             let was_available = available.run(node) == Some(run) && !used_old_connection;
             if self.record(accepted, chain, ChainState::Present, began, was_available) {
-                if at % 4 == 3 {
-                    self.begin_call(chain, ChainState::Evicted, run);
+                if chain % 4 == 3 {
+                    self.set_state(chain, ChainState::MaybeShortened);
                     let began = Instant::now();
                     let eviction = with_timeout(client.publish_event(committed(self.eviction(chain)))).await;
                     let accepted = eviction.map(|ack| ack.into_inner().accepted);
-                    self.record(accepted, chain, ChainState::Evicted, began, available.run(node) == Some(run));
+                    self.record(accepted, chain, ChainState::Shortened, began, available.run(node) == Some(run));
                 }
-                tokio::time::sleep(pause_after(began.elapsed())).await;
+                let min_pause = (PAUSE_PER_CHAIN * self.known_chains() as u32).min(MAX_PAUSE);
+                tokio::time::sleep(pause_after(began.elapsed()).max(min_pause)).await;
             } else {
                 tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
             }
         }
     }
 
-    /// Records that a call is about to be made that leads to `target` if it is acknowledged.
-    fn begin_call(&self, chain: u64, target: ChainState, run: u64) {
-        let mut chains = self.chains.lock().unwrap();
-        let now = Instant::now();
-        let unknown = KnownChain { state: ChainState::Unknown, since: now, unanswered_in: Some(run) };
-        let known = chains.entry(chain).or_insert(unknown);
-        if known.state == target {
-            // A repeated report changes nothing, whatever its outcome.
-            known.unanswered_in = Some(run);
-        } else {
-            *known = unknown;
-        }
-    }
-
-    /// True if a call about the chain got no answer in an earlier run of the node.
-    fn may_change_later(&self, chain: u64, run: u64) -> bool {
-        let chains = self.chains.lock().unwrap();
-        chains.get(&chain).is_some_and(|known| known.unanswered_in.is_some_and(|unanswered| unanswered != run))
+    fn set_state(&self, chain: u64, state: ChainState) {
+        self.chains.lock().unwrap().insert(chain, KnownChain { state, since: Instant::now() });
     }
 
     /// Records the outcome of a call. Returns whether it was acknowledged.
@@ -271,8 +255,7 @@ impl Producer {
 
     /// The state is recorded first: whoever sees the call counted also sees what it did.
     fn record_acknowledged(&self, chain: u64, state: ChainState, began: Instant) {
-        let known = KnownChain { state, since: Instant::now(), unanswered_in: None };
-        self.chains.lock().unwrap().insert(chain, known);
+        self.set_state(chain, state);
         let mut acknowledged = self.acknowledged.lock().unwrap();
         acknowledged.push(AcknowledgedCall { began, ended: Instant::now() });
     }
@@ -282,7 +265,7 @@ impl Producer {
     /// # Errors
     /// The call was not acknowledged.
     pub async fn report(&self, client: &mut InferenceCacheClient<Channel>, chain: u64) -> Result<(), Status> {
-        self.begin_call(chain, ChainState::Present, 0);
+        assert!(!self.chains.lock().unwrap().contains_key(&chain), "repeating chain {chain} would hide its loss");
         let began = Instant::now();
         let ack = client.report_cache_state(tokio_stream::once(self.update(chain))).await?.into_inner();
         assert!(ack.accepted, "an acknowledgement with accepted = false");
@@ -315,11 +298,6 @@ impl Producer {
         state: ChainState,
         min_index: u64,
     ) -> Result<Option<String>, Status> {
-        let expected = match state {
-            ChainState::Present => BLOCK_TOKENS * BLOCKS as i32,
-            ChainState::Evicted => 0,
-            ChainState::Unknown => return Ok(None),
-        };
         let (headers, answer, _) = client.lookup_route(self.lookup(chain)).await?.into_parts();
         let index = headers.get("x-prefixd-applied-index").map(|index| index.to_str().unwrap().parse::<u64>().unwrap());
         // During a handover, the previous process still answers lookups while its successor applies the log.
@@ -328,7 +306,9 @@ impl Producer {
         }
         let matched = answer.replica_scores.first().map_or(0, |score| score.matched_tokens);
         let number = self.number;
-        Ok((matched != expected).then(|| format!("chain {chain} of producer {number} is {state:?}, but: {answer:?}")))
+        let is_wrong = !state.allows(matched);
+        let chain = format!("chain {chain} of producer {number}");
+        Ok(is_wrong.then(|| format!("{chain} is {state:?}, but matches {matched} tokens: {answer:?}")))
     }
 
     /// Looks up random chains whose state was known before `until`. The log up to `index` has everything acknowledged
@@ -343,7 +323,7 @@ impl Producer {
     ) -> (usize, Vec<String>) {
         let known: Vec<(u64, KnownChain)> = {
             let chains = self.chains.lock().unwrap();
-            let settled = chains.iter().filter(|(_, known)| known.state != ChainState::Unknown && known.since < until);
+            let settled = chains.iter().filter(|(_, known)| known.since < until);
             settled.map(|(chain, known)| (*chain, *known)).collect()
         };
         let (mut checked, mut mismatches) = (0, Vec::new());
@@ -388,14 +368,9 @@ impl Producer {
         self.known_chains()
     }
 
-    /// Number of chains whose state is certain.
+    /// Number of chains whose report was acknowledged.
     pub fn known_chains(&self) -> usize {
-        self.chains.lock().unwrap().values().filter(|known| known.state != ChainState::Unknown).count()
-    }
-
-    /// Number of chains that must be found.
-    pub fn present_chains(&self) -> usize {
-        self.chains.lock().unwrap().values().filter(|known| known.state == ChainState::Present).count()
+        self.chains.lock().unwrap().len()
     }
 
     /// Number of acknowledged calls.

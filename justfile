@@ -54,6 +54,11 @@ test *ARGS:
 ci *PARTS:
     .ci/run {{ PARTS }}
 
+# Run tests, and fail if a filter matches none
+[group('check')]
+suite *ARGS:
+    .ci/suite {{ ARGS }}
+
 # Run a program without privileges, as CI runs the quick tests
 [group('check')]
 unprivileged +COMMAND:

@@ -247,7 +247,11 @@ fn the_justfile_lists_every_script() {
 #[test]
 fn the_top_level_has_no_stray_file() {
     // Only tracked files count, so there is nothing to check in an archive of the sources.
-    let Ok(tracked) = std::process::Command::new("git").arg("ls-files").current_dir(root()).output() else { return };
+    if !root().join(".git").exists() {
+        return;
+    }
+    let tracked = std::process::Command::new("git").arg("ls-files").current_dir(root()).output().expect("git runs");
+    assert!(tracked.status.success(), "{tracked:?}");
     let architecture = std::fs::read_to_string(root().join("ARCHITECTURE.md")).expect("the page exists");
     for path in String::from_utf8_lossy(&tracked.stdout).lines().filter(|path| !path.starts_with('.')) {
         let is_expected = match path.split_once('/') {

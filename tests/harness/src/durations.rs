@@ -44,6 +44,7 @@ impl Durations {
 
     /// Asserts the limits, given as (percentile, limit). The test must have the machine to itself.
     pub fn assert_within(&self, what: &str, limits: &[(f64, Duration)]) {
+        assert!(!self.0.is_empty(), "{what}: nothing was measured");
         for (percent, limit) in limits {
             let found = self.percentile(*percent);
             assert!(found <= *limit, "{what}: p{percent} is {found:?}, the limit is {limit:?}");
@@ -64,4 +65,10 @@ fn percentiles_use_the_nearest_rank() {
     assert_eq!(durations.percentile(99.0), Duration::from_millis(198));
     assert_eq!(durations.max(), Duration::from_millis(200));
     assert_eq!(Durations::default().max(), Duration::ZERO);
+}
+
+#[test]
+#[should_panic(expected = "nothing was measured")]
+fn no_limit_is_met_without_samples() {
+    Durations::default().assert_within("write gap", &[(100.0, ELECTION_MAX)]);
 }

@@ -205,9 +205,7 @@ impl NodeChecker {
         let indexes = [status.purged_index, status.snapshot_index, status.applied_index, status.committed_index];
         let [purged, snapshot, applied, committed] = indexes;
         let is_loading = self.loading_since.is_some_and(|since| since.elapsed() < MAX_LOADING_TIME);
-        // A node without a whole snapshot fetches one before Raft starts, and serves nothing until then.
-        let is_fetching = status.role == "unassigned" && !status.ready && snapshot == 0 && applied == 0;
-        if (purged > snapshot && !is_fetching) || applied > committed || (snapshot > applied && !is_loading) {
+        if purged > snapshot || applied > committed || (snapshot > applied && !is_loading) {
             reported.violation(format!("{name}: purged, snapshot, applied, committed index: {indexes:?}"));
         }
         if status.role == "leader" {

@@ -36,9 +36,16 @@ pub fn size() -> Size {
     }
 }
 
-/// Returns a number of seeds or rounds, or a twentieth of it in a quick run. `.ci/run` must name each test that
-/// calls this function.
+/// Returns a number of seeds or rounds, or a twentieth of it in a quick run.
+///
+/// # Panics
+/// `scaled_tests.txt`, which has the tests that `.ci/run` plays in full, doesn't match the calling test.
 pub fn scaled(count: u64) -> u64 {
+    // A test's thread has the name of the test.
+    if let Some(test) = std::thread::current().name().filter(|name| *name != "main") {
+        let is_listed = include_str!("../scaled_tests.txt").lines().any(|filter| test.contains(filter));
+        assert!(is_listed, "add {test} to tests/seeds/scaled_tests.txt");
+    }
     if size() == Size::Quick { count.div_ceil(20) } else { count }
 }
 

@@ -128,6 +128,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
 
     async fn save_vote(&mut self, vote: &RaftVote) -> Result<(), io::Error> {
         let vote = stored_vote(vote);
+        debug_assert!(self.store.state().vote.is_none_or(|saved| saved.term <= vote.term), "{vote:?} lowers the term");
         self.run_blocking(move |store| store.save_vote(vote)).await
     }
 

@@ -367,6 +367,11 @@ impl ApplyThread {
         let mut replies = Vec::with_capacity(entries.len());
         for entry in entries {
             let pos = log_pos(&entry.log_id);
+            debug_assert!(
+                self.state.applied.is_none_or(|last| pos.index > last.index && pos.term >= last.term),
+                "entries are applied once and in order, but {pos:?} follows {:?}",
+                self.state.applied
+            );
             let reply = match entry.payload {
                 Payload::Blank => Reply::default(),
                 Payload::Membership(membership) => {
@@ -388,7 +393,9 @@ impl ApplyThread {
         let stamped = entry_codec::decode_command(&proposal.0)
             .map_err(|source| io::Error::other(UndecodableCommand { index: pos.index, source }))?;
         let began_us = self.published.mono_us();
+        let time_before_us = self.state.index.time_us();
         let applied = self.state.index.apply(pos.index, &stamped);
+        debug_assert!(self.state.index.time_us() >= time_before_us, "{pos:?} has moved the cluster time back");
         self.counters.applied_bytes += proposal.0.len() as u64 + ENTRY_OVERHEAD_BYTES;
         self.published.changes.push(pos.index, self.state.index.take_changes());
         match &stamped.command {
@@ -516,7 +523,9 @@ impl ApplyThread {
     }
 
     fn install(&mut self, load: LoadState) -> io::Result<()> {
+        let applied_before = self.state.applied;
         self.state = if self.has_room_for_second_index() { load()? } else { self.load_in_place(load)? };
+        debug_assert!(self.state.applied >= applied_before, "a snapshot has undone the entry {applied_before:?}");
         self.snapshot_id = None;
         self.published.snapshot_ended.notify_waiters();
         self.counters.meta_was_set = true;

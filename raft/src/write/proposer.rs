@@ -111,7 +111,8 @@ impl ProposerTask {
                     Err(error) => Err(Rejected::Codec(error).into()),
                     Ok(proposal) => write_timed(&*task_writer, proposal, &latency).await,
                 };
-                unanswered_bytes.fetch_sub(entry.bytes, Ordering::Relaxed);
+                let bytes_before = unanswered_bytes.fetch_sub(entry.bytes, Ordering::Relaxed);
+                debug_assert!(bytes_before >= entry.bytes, "a command was answered twice");
                 entry.answer(&outcome);
             });
         }

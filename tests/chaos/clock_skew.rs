@@ -8,7 +8,7 @@ use prefixd_harness::http::{metric, push_policies};
 use prefixd_harness::in_process::{eviction, lookup, update};
 use prefixd_harness::options::{is_long, rounds, seeded_rng, sized};
 use prefixd_harness::producer::{MAX_LISTED_ERRORS, Producer, committed};
-use prefixd_harness::shim::{WallClock, library};
+use prefixd_harness::shim::WallClock;
 use prefixd_harness::traffic::Traffic;
 use prefixd_proto::admin::SweepRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
@@ -120,10 +120,9 @@ async fn turn_off_for_an_hour(cluster: &mut Cluster, producers: &[Producer], clo
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wrong_clocks_never_expire_entries_early() {
-    let library = library();
     let (seed, _) = seeded_rng();
     let mut cluster = Cluster::new(NODES as u32, &["--sweep-interval=1s"]);
-    let clocks: Vec<WallClock> = cluster.nodes.iter_mut().map(|node| WallClock::install(node, library)).collect();
+    let clocks: Vec<WallClock> = cluster.nodes.iter_mut().map(|node| WallClock::install(node)).collect();
     cluster.start().await;
     let policies = json!({"version": 7, "policies": [
         {"namespace": format!("tenant-{SHORT_LIVED}"), "evictionTTL": SHORT_TTL.as_nanos() as u64}
@@ -191,7 +190,7 @@ async fn reports_are_found_evicted_and_expired_after_all_clocks_were_wrong() {
     let ttl = Duration::from_secs(600);
     for (nodes, offset_s) in [(3, 2 * HOUR_S), (1, 2 * HOUR_S), (3, -2 * HOUR_S)] {
         let mut cluster = Cluster::new(nodes, &["--default-ttl=600s"]);
-        let clocks = Vec::from_iter(cluster.nodes.iter_mut().map(|node| WallClock::install(node, library())));
+        let clocks = Vec::from_iter(cluster.nodes.iter_mut().map(|node| WallClock::install(node)));
         clocks.iter().for_each(|clock| clock.set_offset(offset_s));
         cluster.start().await;
         report_with_age(&cluster, "first", Duration::ZERO).await;

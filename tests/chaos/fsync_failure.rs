@@ -3,7 +3,7 @@
 
 use prefixd_harness::cluster::{Cluster, Node};
 use prefixd_harness::options::{rounds, seeded_rng};
-use prefixd_harness::shim::{FsyncError, Loss, UnsyncedWrites, library};
+use prefixd_harness::shim::{FsyncError, Loss, UnsyncedWrites};
 use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
 
 const NODES: usize = 3;
@@ -11,14 +11,12 @@ const FLAGS: [&str; 3] = ["--snapshot-log-entries=300", "--keep-log-entries=50",
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_fsync_ends_the_process_and_loses_nothing_acknowledged() {
-    let library = library();
     let (seed, mut rng) = seeded_rng();
     let (mut failures, total) = (0, rounds(1, 20));
     let mut summaries = Vec::new();
     for file in ["log.redb", "log.mark"] {
         let mut cluster = Cluster::new(NODES as u32, &FLAGS);
-        let install =
-            |node: &mut Node| (UnsyncedWrites::install(node, library), FsyncError::install(node, library, file));
+        let install = |node: &mut Node| (UnsyncedWrites::install(node), FsyncError::install(node, file));
         let disks: Vec<(UnsyncedWrites, FsyncError)> = cluster.nodes.iter_mut().map(install).collect();
         cluster.start().await;
         let traffic = Traffic::start(&cluster);

@@ -5,21 +5,20 @@ use prefixd_harness::cluster::{Cluster, copy_dir};
 use prefixd_harness::durations::Durations;
 use prefixd_harness::options::{rounds, seeded_rng, sized};
 use prefixd_harness::producer::Producer;
-use prefixd_harness::shim::{Dropped, FsyncStall, Loss, UnsyncedWrites, library};
+use prefixd_harness::shim::{Dropped, FsyncStall, Loss, UnsyncedWrites};
 use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rustix::process::Signal;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 const NODES: usize = 3;
 const FLAGS: [&str; 3] = ["--snapshot-log-entries=300", "--keep-log-entries=50", NO_EXPIRY];
 
 /// A cluster whose unsynced writes can be dropped. `fsync` is a value of PREFIXD_SHIM_FSYNC.
-fn cluster_with_unsynced_writes(library: &Path, fsync: &str) -> (Cluster, Vec<UnsyncedWrites>) {
+fn cluster_with_unsynced_writes(fsync: &str) -> (Cluster, Vec<UnsyncedWrites>) {
     let mut cluster = Cluster::new(NODES as u32, &FLAGS);
-    let install = |node| UnsyncedWrites::install(node, library);
+    let install = |node| UnsyncedWrites::install(node);
     let disks = cluster.nodes.iter_mut().map(install).collect();
     cluster.nodes.iter_mut().for_each(|node| node.env.push(("PREFIXD_SHIM_FSYNC".into(), fsync.into())));
     (cluster, disks)
@@ -32,10 +31,9 @@ fn lose_power(cluster: &Cluster, disks: &[UnsyncedWrites], loss: Loss, rng: &mut
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_power_loss_loses_nothing_acknowledged() {
-    let library = library();
     let (seed, mut rng) = seeded_rng();
-    let (mut cluster, disks) = cluster_with_unsynced_writes(library, "honest");
-    let stalls: Vec<_> = cluster.nodes.iter_mut().map(|node| FsyncStall::install(node, library, "log.redb")).collect();
+    let (mut cluster, disks) = cluster_with_unsynced_writes("honest");
+    let stalls: Vec<_> = cluster.nodes.iter_mut().map(|node| FsyncStall::install(node, "log.redb")).collect();
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
     let (mut until_write, mut writes, mut directory_changes) = (Durations::default(), 0, 0);
@@ -77,9 +75,9 @@ async fn a_power_loss_loses_nothing_acknowledged() {
 }
 
 /// A power loss with an fsync that does nothing. Returns the logs of nodes that find damage, or else what was lost.
-async fn lose_power_without_fsync(library: &Path, fsync: &str) -> Vec<String> {
+async fn lose_power_without_fsync(fsync: &str) -> Vec<String> {
     let (_, mut rng) = seeded_rng();
-    let (mut cluster, disks) = cluster_with_unsynced_writes(library, fsync);
+    let (mut cluster, disks) = cluster_with_unsynced_writes(fsync);
     cluster.start().await;
     let producer = Producer::new(0);
     producer.report_all(&cluster, 0, 0..50).await;
@@ -103,12 +101,11 @@ async fn lose_power_without_fsync(library: &Path, fsync: &str) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_power_loss_without_fsync_is_detected() {
-    let library = library();
-    let lost = lose_power_without_fsync(library, "ignored").await;
+    let lost = lose_power_without_fsync("ignored").await;
     assert!(lost.iter().any(|mismatch| mismatch.contains("is Present, but")), "nothing was lost: {lost:?}");
     let first: String = lost[0].chars().take(60).collect();
     println!("CHAOS 3 | power loss without any fsync | 1 round | detected: {first} and more");
-    let refused = lose_power_without_fsync(library, "ignored:log.redb").await;
+    let refused = lose_power_without_fsync("ignored:log.redb").await;
     let message = refused.iter().find_map(|log| log.lines().rfind(|line| line.contains("log.redb")));
     let message = message.unwrap_or_else(|| panic!("a log that was never synced was accepted: {refused:?}"));
     println!("CHAOS 3 | power loss without an fsync of the log | 1 round | refused: {message}");

@@ -8,7 +8,7 @@ use prefixd_harness::cluster::{Cluster, Node};
 use prefixd_harness::command_line::ctl;
 use prefixd_harness::findings::findings_text;
 use prefixd_harness::http::{metric, policies_for, push_policies};
-use prefixd_harness::shim::{FsyncError, FsyncStall, library};
+use prefixd_harness::shim::{FsyncError, FsyncStall};
 use prefixd_harness::small_disks::SmallDisks;
 use prefixd_simulator::engine::{self, Config};
 use prefixd_simulator::model::Profile;
@@ -149,7 +149,7 @@ async fn files_of_a_later_release_are_left_alone() {
 async fn failed_syncs_while_running_and_at_start() {
     let mut cluster = single_node().await;
     cluster.nodes[0].flags.push("--sweep-interval=1s".into());
-    let error = FsyncError::install(&mut cluster.nodes[0], library(), "log.redb");
+    let error = FsyncError::install(&mut cluster.nodes[0], "log.redb");
     cluster.start().await;
     wait_routed_by(&cluster, "cached_prefix").await;
     error.arm();
@@ -165,7 +165,7 @@ async fn failed_syncs_while_running_and_at_start() {
 async fn a_stalled_disk_while_running_and_at_start() {
     let mut cluster = single_node().await;
     cluster.nodes[0].flags.push("--sweep-interval=1s".into());
-    let stall = FsyncStall::install(&mut cluster.nodes[0], library(), "log.redb");
+    let stall = FsyncStall::install(&mut cluster.nodes[0], "log.redb");
     cluster.start().await;
     wait_routed_by(&cluster, "cached_prefix").await;
     let prompt = [message("user", &"indexed ".repeat(1_000))];

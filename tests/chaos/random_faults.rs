@@ -6,7 +6,7 @@ use prefixd_harness::command_line::prefixd;
 use prefixd_harness::network::Network;
 use prefixd_harness::options::{seconds, seeded_rng};
 use prefixd_harness::proxy::Proxy;
-use prefixd_harness::shim::{WallClock, library};
+use prefixd_harness::shim::WallClock;
 use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -195,12 +195,11 @@ impl Run {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_faults_break_no_invariant() {
-    let library = library();
     let (seed, rng) = seeded_rng();
     let duration = seconds(60, 3_600);
     let flags = ["--snapshot-log-entries=200", "--keep-log-entries=50", "--sweep-interval=5s", NO_EXPIRY];
     let (mut cluster, proxy) = Cluster::with_proxy(NODES as u32, &flags, seed);
-    let clocks = cluster.nodes.iter_mut().map(|node| WallClock::install(node, library)).collect();
+    let clocks = cluster.nodes.iter_mut().map(|node| WallClock::install(node)).collect();
     let cluster_id = cluster.start().await[0].cluster_id.clone();
     let traffic = Traffic::start(&cluster);
     let mut run = Run { cluster, proxy, traffic, clocks, rng };

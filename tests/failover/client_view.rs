@@ -10,7 +10,7 @@ use prefixd_harness::network::Network;
 use prefixd_harness::options::{rounds, seeded_rng, sized};
 use prefixd_harness::producer::Producer;
 use prefixd_harness::proxy::Proxy;
-use prefixd_harness::shim::{FsyncStall, library};
+use prefixd_harness::shim::FsyncStall;
 use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
 use prefixd_proto::engine::{RegisterRequest, ReportRequest, report_response};
 use prefixd_proto::inferencecache::RegisteredReplica;
@@ -342,10 +342,9 @@ impl Run {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unwell_node_costs_hardly_a_hint_and_one_short_stall() {
     let _alone = crate::MACHINE.lock().await;
-    let library = library();
     let (seed, _) = seeded_rng();
     let (mut cluster, proxy) = Cluster::with_proxy(NODES as u32, &[NO_EXPIRY], seed);
-    let disks = cluster.nodes.iter_mut().map(|node| FsyncStall::install(node, library, "log.redb")).collect();
+    let disks = cluster.nodes.iter_mut().map(|node| FsyncStall::install(node, "log.redb")).collect();
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
 

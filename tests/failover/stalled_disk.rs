@@ -6,7 +6,7 @@ use prefixd_harness::cluster::Cluster;
 use prefixd_harness::durations::{Durations, ELECTION_MAX};
 use prefixd_harness::http::metric;
 use prefixd_harness::options::{rounds, seeded_rng};
-use prefixd_harness::shim::{FsyncStall, library};
+use prefixd_harness::shim::FsyncStall;
 use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
 use rand::RngExt;
 use std::time::Instant;
@@ -52,10 +52,9 @@ impl Stall<'_> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stalled_disk_delays_its_own_node_only() {
     let _alone = crate::MACHINE.lock().await;
-    let library = library();
     let (seed, mut rng) = seeded_rng();
     let mut cluster = Cluster::new(NODES as u32, &[NO_EXPIRY]);
-    let install = |node| FsyncStall::install(node, library, "log.redb");
+    let install = |node| FsyncStall::install(node, "log.redb");
     let disks: Vec<FsyncStall> = cluster.nodes.iter_mut().map(install).collect();
     cluster.start().await;
     let traffic = Traffic::start(&cluster);

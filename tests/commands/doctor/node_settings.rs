@@ -3,7 +3,7 @@
 use super::deployment::{assert_names, doctor, serve_engine_pages};
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::command_line::prefixd;
-use prefixd_harness::shim::{WallClock, library};
+use prefixd_harness::shim::WallClock;
 use prefixd_net::{ALPN_GRPC, FlagFile, Identity, server_config};
 use prefixd_test_support::certs::{TestCa, TestFiles};
 use serde_json::json;
@@ -101,9 +101,8 @@ async fn names_a_lost_quorum() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn warns_of_a_wrong_clock() {
-    let library = library();
     let mut cluster = Cluster::new(1, &[]);
-    let clock = WallClock::install(&mut cluster.nodes[0], library);
+    let clock = WallClock::install(&mut cluster.nodes[0]);
     clock.set_offset(3_600);
     cluster.start().await;
     let output = doctor(&cluster, &[]).await;

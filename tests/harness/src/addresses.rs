@@ -1,21 +1,23 @@
 //! Loopback addresses, so that clusters run beside each other with the default ports.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Condvar, Mutex};
 
 /// Addresses in one range.
 const RANGE_SIZE: u32 = 16;
+const RANGES: u32 = 254 / RANGE_SIZE;
 static RESERVED: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
+static RELEASED: Condvar = Condvar::new();
 
 /// Addresses that no other cluster of this process uses while this value lives.
 pub struct AddressRange(u32);
 
 impl AddressRange {
-    /// Reserves the lowest free range.
+    /// Reserves the lowest free range. If many tests run at once, waits until a range is free.
     pub fn reserve() -> Arc<Self> {
-        let mut reserved = RESERVED.lock().unwrap();
-        let free =
-            (0..254 / RANGE_SIZE).find(|range| !reserved.contains(range)).expect("at most 15 clusters at a time");
+        let is_full = |reserved: &mut BTreeSet<u32>| reserved.len() == RANGES as usize;
+        let mut reserved = RELEASED.wait_while(RESERVED.lock().unwrap(), is_full).unwrap();
+        let free = (0..RANGES).find(|range| !reserved.contains(range)).unwrap();
         reserved.insert(free);
         Arc::new(Self(free))
     }
@@ -32,5 +34,6 @@ impl AddressRange {
 impl Drop for AddressRange {
     fn drop(&mut self) {
         RESERVED.lock().unwrap().remove(&self.0);
+        RELEASED.notify_one();
     }
 }

@@ -1,4 +1,4 @@
-/* LD_PRELOAD library that makes a node's disk and clock fail. For tests only; tests/harness/src/shim.rs builds and controls
+/* LD_PRELOAD library that makes a node's disk and clock fail. For tests only; tests/harness/src/shim.rs controls
  * it. Environment variables turn its parts on:
  *
  * Lost writes: PREFIXD_SHIM_DATA and PREFIXD_SHIM_JOURNAL name two directories. Before a file or directory below the first is

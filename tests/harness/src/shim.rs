@@ -1,4 +1,4 @@
-//! Builds and controls the LD_PRELOAD library in shim.c, which makes a node's disk and clock fail. After a kill it
+//! Controls the LD_PRELOAD library in shim.c, which makes a node's disk and clock fail. After a kill it
 //! drops the writes that a power loss may take. See shim.c for how that works.
 
 use crate::cluster::Node;
@@ -8,38 +8,25 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::sync::OnceLock;
 use std::time::Duration;
 
 /// Bytes that a disk writes completely or not at all.
 const SECTOR_BYTES: u64 = 512;
 
-/// The library, built on first use with the C compiler that Rust links with.
-pub fn library() -> &'static Path {
-    static LIBRARY: OnceLock<PathBuf> = OnceLock::new();
-    LIBRARY.get_or_init(build)
+/// Returns the environment variables that load the library, and set one of its own variables.
+fn variables(variable: &str, value: &str) -> [(String, String); 3] {
+    // LD_PRELOAD can't contain a path with spaces.
+    let all = [("LD_LIBRARY_PATH", env!("OUT_DIR")), ("LD_PRELOAD", "libprefixd_shim.so"), (variable, value)];
+    all.map(|(name, value)| (name.to_owned(), value.to_owned()))
 }
 
-fn build() -> PathBuf {
-    let target = std::env::current_exe().unwrap().with_file_name(format!("shim-{}.so", std::process::id()));
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/src/shim.c");
-    let mut command = Command::new("cc");
-    command.args(["-shared", "-fPIC", "-O2", "-Wall", "-Werror", "-o"]).arg(&target).arg(source);
-    let output = command.args(["-ldl", "-lpthread"]).output().expect("the C compiler cc runs");
-    assert!(output.status.success(), "shim.c doesn't compile: {}", String::from_utf8_lossy(&output.stderr));
-    target
-}
-
-fn preload(node: &mut Node, library: &Path, variable: &str, value: &Path) {
-    node.env.retain(|(name, _)| name != "LD_PRELOAD" && name != variable);
-    node.env.push(("LD_PRELOAD".into(), library.display().to_string()));
-    node.env.push((variable.into(), value.display().to_string()));
+fn preload(node: &mut Node, variable: &str, value: &Path) {
+    node.env.extend(variables(variable, value.to_str().unwrap()));
 }
 
 /// Returns the environment variables with which a process sees this many cores.
-pub fn variables_for_cores(cores: usize) -> [(String, String); 2] {
-    [("LD_PRELOAD".into(), library().display().to_string()), ("PREFIXD_SHIM_CORES".into(), cores.to_string())]
+pub fn variables_for_cores(cores: usize) -> [(String, String); 3] {
+    variables("PREFIXD_SHIM_CORES", &cores.to_string())
 }
 
 /// A node's wall clock, which can be set wrong while the node runs.
@@ -47,10 +34,10 @@ pub struct WallClock(File);
 
 impl WallClock {
     /// Takes effect at the node's next start.
-    pub fn install(node: &mut Node, library: &Path) -> Self {
+    pub fn install(node: &mut Node) -> Self {
         let path = node.data_dir.with_extension("clock");
         let file = File::options().create(true).write(true).truncate(true).open(&path).unwrap();
-        preload(node, library, "PREFIXD_SHIM_CLOCK", &path);
+        preload(node, "PREFIXD_SHIM_CLOCK", &path);
         let clock = Self(file);
         clock.set_offset(0);
         clock
@@ -66,10 +53,10 @@ pub struct FsyncError(PathBuf);
 
 impl FsyncError {
     /// Takes effect at the node's next start.
-    pub fn install(node: &mut Node, library: &Path, file_name: &str) -> Self {
+    pub fn install(node: &mut Node, file_name: &str) -> Self {
         let switch = node.data_dir.with_extension("fsync-error");
         let value = PathBuf::from(format!("{file_name}:{}", switch.display()));
-        preload(node, library, "PREFIXD_SHIM_FSYNC_ERROR", &value);
+        preload(node, "PREFIXD_SHIM_FSYNC_ERROR", &value);
         Self(switch)
     }
 
@@ -89,10 +76,10 @@ pub struct FsyncStall(PathBuf);
 
 impl FsyncStall {
     /// Takes effect at the node's next start.
-    pub fn install(node: &mut Node, library: &Path, file_name: &str) -> Self {
+    pub fn install(node: &mut Node, file_name: &str) -> Self {
         let switch = node.data_dir.with_extension("fsync-stall");
         let value = PathBuf::from(format!("{file_name}:{}", switch.display()));
-        preload(node, library, "PREFIXD_SHIM_FSYNC_STALL", &value);
+        preload(node, "PREFIXD_SHIM_FSYNC_STALL", &value);
         Self(switch)
     }
 
@@ -141,11 +128,11 @@ pub struct Dropped {
 
 impl UnsyncedWrites {
     /// Takes effect at the node's next start.
-    pub fn install(node: &mut Node, library: &Path) -> Self {
+    pub fn install(node: &mut Node) -> Self {
         let disk = Self { data_dir: node.data_dir.clone(), journal: node.data_dir.with_extension("journal") };
         fs::create_dir_all(&disk.journal).unwrap();
-        preload(node, library, "PREFIXD_SHIM_DATA", &disk.data_dir);
-        preload(node, library, "PREFIXD_SHIM_JOURNAL", &disk.journal);
+        preload(node, "PREFIXD_SHIM_DATA", &disk.data_dir);
+        preload(node, "PREFIXD_SHIM_JOURNAL", &disk.journal);
         disk
     }
 

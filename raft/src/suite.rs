@@ -5,12 +5,13 @@
 use crate::consensus::log_store::RaftLog;
 use crate::consensus::state_machine::StateMachine;
 use crate::state::apply_thread::{AppliedState, ApplyHandle};
+use crate::state::published::StateSummary;
 use crate::types::{TypeConfig, log_id};
-use crate::{BootstrapMode, Limits, Node, NodeConfig, Timing};
+use crate::{BootstrapMode, Limits, Node, NodeConfig, Peer, Timing};
 use openraft::StorageError;
 use openraft::storage::RaftLogStorage;
 use openraft::testing::log::{StoreBuilder, Suite};
-use prefixd_index::command::ClusterMeta;
+use prefixd_index::command::{ClusterMeta, Command, Probe};
 use prefixd_index::delta::{Delta, EntryGroup, Update};
 use prefixd_index::{Index, RankConfig};
 use prefixd_storage::{DataDir, LogOptions, LogPos, LogRecord, LogStore, RedbLog, SnapshotStore, codec};
@@ -104,6 +105,15 @@ pub(crate) async fn ready(node: &Node) {
     }
 }
 
+/// Waits until a condition holds.
+pub(crate) async fn eventually(what: &str, holds: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < PATIENCE, "never: {what}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
 /// Returns a replica's update without entries.
 pub(crate) fn empty_update(replica: &str) -> Update {
     Update {
@@ -174,4 +184,55 @@ async fn stops_at_a_command_of_a_later_format_version() {
         node.stop().await;
         drop(node);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn takes_a_snapshot_for_the_bytes_of_the_log_and_not_for_its_entries() {
+    let raft_config = crate::consensus::instance::config(&Timing::default());
+    assert_eq!(raft_config.snapshot_policy, openraft::SnapshotPolicy::Never);
+    let dir = tempfile::tempdir().unwrap();
+    let node = started(dir.path()).await;
+    ready(&node).await;
+    let one_mib = "r".repeat(1 << 20);
+    let removal = Probe { replica: one_mib, model: "m".into(), scheme: "s".into(), hash: vec![1], present: false };
+    for _ in 0..128 {
+        assert_eq!(node.inner.storage.snapshot_index(), None);
+        node.propose(Command::Probe(removal.clone())).await.unwrap();
+    }
+    eventually("a snapshot", || node.inner.storage.snapshot_index().is_some()).await;
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn periodic_audits_name_a_node_whose_index_differs() {
+    let dir = tempfile::tempdir().unwrap();
+    let listeners = ["n0", "n1", "n2"].map(|name| (name.to_owned(), TcpListener::bind("127.0.0.1:0").unwrap()));
+    let mut peers = Vec::new();
+    for (name, listener) in &listeners {
+        peers.push(Peer { name: name.clone(), addr: listener.local_addr().unwrap().to_string() });
+    }
+    let mut nodes = Vec::new();
+    for (node_name, listener) in listeners {
+        let timing = Timing { audit_interval: Duration::from_secs(1), ..Timing::default() };
+        let solo = config(&dir.path().join(&node_name));
+        let config = NodeConfig { node_name, peers: peers.clone(), bootstrap: BootstrapMode::Peers, timing, ..solo };
+        nodes.push(Node::start(config, listener).await.unwrap());
+    }
+    let state = &nodes[2].inner.context.state;
+    eventually("an audit", || nodes.iter().all(Node::is_ready) && !state.published.audits.lock().is_empty()).await;
+    report_entry(&nodes[2]).await;
+
+    let published = state.published.clone();
+    let lose_entries = move || {
+        let StateSummary { applied, membership_at, membership, .. } = published.summary();
+        Ok(AppliedState { index: Index::new(1), applied, membership_at, membership })
+    };
+    state.install(lose_entries).await.unwrap();
+    for node in &nodes {
+        let finding = || crate::health::audit::finding(&node.inner.context);
+        eventually("a finding", || finding().is_some_and(|finding| finding.problem.contains("of n2 has diverged")))
+            .await;
+        assert!(node.is_ready());
+    }
+    futures::future::join_all(nodes.iter().map(Node::stop)).await;
 }

@@ -154,4 +154,11 @@ mod tests {
         assert!(workers.admit("a").is_none());
         drop(end);
     }
+
+    #[tokio::test]
+    async fn work_does_not_run_on_the_async_thread() {
+        let thread_id = || std::thread::current().id();
+        let worker_id = TextWorkers::with_threads(1, 1).admit("a").unwrap().run(thread_id).await.unwrap();
+        assert_ne!(worker_id, thread_id());
+    }
 }

@@ -1,6 +1,6 @@
 //! Tests with three nodes that act as future releases: this release works beside them until they raise the feature level.
 
-use crate::suite::config;
+use crate::suite::{config, eventually};
 use crate::{BootstrapMode, Node, NodeConfig, Peer};
 use prefixd_index::command::{ClusterMeta, Command};
 use prefixd_index::delta::{Delta, EngineLoad, Stats, Update};
@@ -40,14 +40,6 @@ impl TestNode {
             assert!(began.elapsed() < PATIENCE, "{} does not start: {why}", self.peers[self.at].name);
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-    }
-}
-
-async fn eventually(what: &str, holds: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !holds() {
-        assert!(began.elapsed() < PATIENCE, "never: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 

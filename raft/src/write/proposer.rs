@@ -220,4 +220,12 @@ mod tests {
             assert!(entries > 380, "{entries} entries of {engines} engines");
         }
     }
+
+    #[tokio::test]
+    async fn refuses_commands_above_the_limit_of_bytes() {
+        let (proposer, _idle_task) = Proposer::new(1_000, 1_000);
+        assert!(futures::poll!(Box::pin(proposer.propose(Command::Sweep, 1_001))).is_pending());
+        let refusal = futures::poll!(Box::pin(proposer.propose(Command::Sweep, 1)));
+        assert!(matches!(refusal, std::task::Poll::Ready(Err(_))));
+    }
 }

@@ -231,6 +231,16 @@ mod tests {
     }
 
     #[test]
+    fn two_nodes_share_no_port() {
+        let first = Listeners::bind(&config(&[])).unwrap();
+        let BoundAddrs { grpc, http, internal, node, .. } = first.bound;
+        for (key, addr) in [("grpc_addr", grpc), ("http_addr", http), ("internal_addr", internal), ("node_addr", node)]
+        {
+            assert!(Listeners::bind(&config(&[(key, addr.to_string())])).is_err(), "{key}");
+        }
+    }
+
+    #[test]
     fn writes_the_bound_addresses() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("addrs.json");

@@ -140,3 +140,44 @@ async fn applies_a_stream_larger_than_max_unacked_bytes_completely_and_in_order(
     }
     server.stop().await;
 }
+
+#[tokio::test]
+async fn a_lookup_does_not_need_the_thread_of_raft() {
+    const LOOKUPS: u32 = 100;
+    let server = Server::start().await;
+    assert_serving(&server).await;
+    let mut client = server.client().await;
+    for _ in 0..LOOKUPS {
+        client.lookup_route(lookup("alive")).await.unwrap();
+    }
+    assert!(server.metric("prefixd_raft_applied_index").await.unwrap() < f64::from(LOOKUPS), "lookups use the log");
+
+    let gateway = prefixd_net::port_runtime::PortRuntime::start("gateway").unwrap();
+    let (answers, received) = std::sync::mpsc::channel();
+    let url = format!("http://{}", server.bound.grpc);
+    let connect = async move {
+        let mut client = InferenceCacheClient::new(Endpoint::from_shared(url).unwrap().connect_lazy());
+        client.lookup_route(lookup("alive")).await.unwrap();
+        client
+    };
+    let mut client = gateway.handle().spawn(connect).await.unwrap();
+    gateway.handle().spawn(async move { answers.send(client.lookup_route(lookup("alive")).await).unwrap() });
+    // Raft runs on the thread of this test, which now blocks.
+    let answer = received.recv_timeout(TIMEOUT).unwrap().unwrap();
+    assert_eq!(answer.get_ref().reason_code, "PREFIX_MATCH");
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn only_the_rule_deepest_block_matches_across_a_lost_report() {
+    for (flags, expected_tokens) in [(&[][..], 100), (&[("match_rule", "deepest-block")], 300)] {
+        let server = Server::start_with(flags).await;
+        let mut client = server.client().await;
+        client.report_cache_state(tokio_stream::iter([update("a", 100), update("c", 300)])).await.unwrap();
+        let block_hashes = vec!["a".into(), "b".into(), "c".into()];
+        let request = wire::LookupRouteRequest { block_hashes, block_token_counts: vec![100; 3], ..lookup("") };
+        let answer = client.lookup_route(request).await.unwrap().into_inner();
+        assert_eq!(answer.replica_scores[0].matched_tokens, expected_tokens, "{flags:?}");
+        server.stop().await;
+    }
+}

@@ -16,6 +16,7 @@ mod pd_route;
 mod policy_file;
 mod prompt_text;
 mod raw_client;
+mod removals;
 mod report_findings;
 mod streams;
 mod tls;

@@ -108,6 +108,17 @@ fn refuses_every_flipped_bit() {
     }
 }
 
+/// A restore uses records before it reaches the checksum of the whole file.
+#[test]
+fn returns_no_record_of_a_damaged_chunk() {
+    let record = b"too short to be compressed";
+    let mut bytes = written(&[record.to_vec()]).0;
+    let at = bytes.windows(record.len()).position(|window| window == record).unwrap();
+    bytes[at] ^= 1;
+    let error = BackupReader::new(bytes.as_slice(), Path::new("nightly.pfbk")).unwrap().next_record().unwrap_err();
+    assert!(matches!(error, BackupError::Damaged { source: Damage::ChunkChecksum { .. }, .. }), "{error}");
+}
+
 #[test]
 fn refuses_added_reordered_and_missing_chunks() {
     let mut longer = small();

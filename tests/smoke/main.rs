@@ -1,18 +1,28 @@
-//! What prefixd is for, once each, on real processes. These tests wait for results and measure no time, so they pass on
+//! What prefixd promises, once each, on real processes. These tests wait for results and limit no time, so they pass on
 //! a busy machine. `tests/chaos` and `tests/failover` have the same faults under load.
 
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
+mod disks;
+mod durability;
+mod lookups;
+mod rights;
+
 use prefixd_harness::cluster::{Cluster, WAIT_LIMIT};
-use prefixd_harness::command_line::{ctl_ok, prefixd};
+use prefixd_harness::command_line::{ctl, ctl_ok, prefixd};
+use prefixd_harness::http::{has_policies_for, policies_for, push_policies};
 use prefixd_harness::producer::Producer;
 use prefixd_net::http_client::HttpClient;
+use prefixd_proto::admin::ClearRequest;
 use prefixd_simulator::engine::{self, Config};
 use prefixd_simulator::model::Profile;
 use prefixd_test_support::ports::reserve_addr;
 use serde_json::{Value, json};
+use std::time::Duration;
 
 const CHAINS: u64 = 10;
+/// Time for which a test watches for something that must not happen. A slow machine can only hide a fault.
+const OBSERVATION: Duration = Duration::from_millis(700);
 
 /// Starts a cluster, and reports [`CHAINS`] chains to its first node.
 async fn filled_cluster(nodes: u32) -> (Cluster, Producer) {
@@ -42,9 +52,44 @@ async fn reports_survive_a_killed_leader() {
 #[tokio::test]
 async fn reports_survive_a_restart_of_all_nodes() {
     let (mut cluster, producer) = filled_cluster(3).await;
+    let term = cluster.wait_ready().await[0].term;
     cluster.kill_all();
-    cluster.start().await;
+    assert!(cluster.start().await[0].term > term, "the leader has resumed its term");
     assert_complete_and_writable(&cluster, &producer, 0).await;
+}
+
+#[tokio::test]
+async fn reports_survive_an_upgrade_in_place() {
+    let (mut cluster, producer) = filled_cluster(1).await;
+    cluster.upgrade(0).await;
+    cluster.wait_ready().await;
+    assert_complete_and_writable(&cluster, &producer, 0).await;
+}
+
+#[tokio::test]
+async fn a_restore_into_a_running_cluster_replaces_policies_and_only_adds_entries() {
+    let (cluster, saved) = filled_cluster(1).await;
+    let node = &cluster.nodes[0];
+    let file = cluster.root().join("index.pfbk").display().to_string();
+    push_policies(&node.host, &policies_for("saved")).await.unwrap();
+    ctl_ok(&cluster, 0, &["backup", &file]).await;
+    node.admin().clear(ClearRequest { confirmed: true, ..Default::default() }).await.unwrap();
+    push_policies(&node.host, &policies_for("later")).await.unwrap();
+    let later = Producer::new(1);
+    later.report_all(&cluster, 0, 0..CHAINS).await;
+
+    let bytes = std::fs::read(&file).unwrap();
+    std::fs::write(&file, &bytes[..bytes.len() - 1]).unwrap();
+    ctl(&cluster, 0, &["restore", &file, "--yes"]).await.assert_refused(&["incomplete"]);
+    std::fs::write(&file, bytes).unwrap();
+    ctl(&cluster, 0, &["restore", &file]).await;
+    assert!(has_policies_for(node, "later").await);
+    assert_eq!(saved.mismatches(&cluster).await.len() as u64, CHAINS);
+
+    ctl_ok(&cluster, 0, &["restore", &file, "--yes"]).await;
+    assert!(has_policies_for(node, "saved").await && !has_policies_for(node, "later").await);
+    saved.assert_all_found(&cluster).await;
+    later.assert_all_found(&cluster).await;
 }
 
 #[tokio::test]

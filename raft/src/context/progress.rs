@@ -28,12 +28,13 @@ impl Context {
         Some(self.peers.freshest()?.current_at?.elapsed())
     }
 
-    /// The recent statuses of the peers that belong to this node's cluster, by address.
-    pub(crate) fn cluster_samples(&self) -> BTreeMap<String, PeerSample> {
+    /// The recent statuses of the peers, by address. An answer under another name than that of the called peer is left
+    /// out: the address may have passed to a node of a copied cluster, which has the same cluster id.
+    fn peer_samples(&self) -> BTreeMap<String, PeerSample> {
         let mut samples = BTreeMap::new();
-        for addr in self.peer_addrs().into_values() {
+        for (name, addr) in self.peer_addrs() {
             if let Some(sample) = self.peers.recent(&addr)
-                && self.identity.get().is_some_and(|me| me.is_in_cluster(&sample.status.cluster_id))
+                && sample.status.node_name == name
             {
                 samples.insert(addr, sample);
             }
@@ -41,11 +42,16 @@ impl Context {
         samples
     }
 
+    /// The recent statuses of the peers that belong to this node's cluster, by address.
+    pub(crate) fn cluster_samples(&self) -> BTreeMap<String, PeerSample> {
+        let mut samples = self.peer_samples();
+        samples.retain(|_, sample| self.identity.get().is_some_and(|me| me.is_in_cluster(&sample.status.cluster_id)));
+        samples
+    }
+
     /// Names of the peers that answer this node's polls.
     pub(crate) fn answering_peers(&self) -> Vec<String> {
-        let mut addrs = self.peer_addrs();
-        addrs.retain(|_, addr| self.peers.recent(addr).is_some());
-        addrs.into_keys().collect()
+        self.peer_samples().values().map(|sample| sample.status.node_name.clone()).collect()
     }
 
     /// Names of the members that are running, but don't answer this node.
@@ -59,9 +65,9 @@ impl Context {
     /// Records which peers have recently answered another peer. They are running even if they don't answer this node.
     pub(crate) fn record_running_peers(&self) {
         let addrs = self.peer_addrs();
-        let samples: Vec<_> = addrs.values().filter_map(|addr| self.peers.recent(addr)).collect();
+        let samples = self.peer_samples();
         for (name, addr) in &addrs {
-            if samples.iter().any(|sample| sample.status.answering_peers.contains(name)) {
+            if samples.values().any(|sample| sample.status.answering_peers.contains(name)) {
                 self.peers.record_running(addr);
             }
         }

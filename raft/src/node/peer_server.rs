@@ -11,6 +11,7 @@ use crate::node::{Inner, live_channel};
 use crate::runtime::micros;
 use crate::state::snapshot_codec;
 use crate::transport::channels::MAX_NODE_MESSAGE_BYTES;
+use crate::transport::disk_history::DiskState;
 use crate::transport::limits::call_timeout;
 use crate::types::{TypeConfig, log_id_from_wire, log_id_to_wire, log_pos, vote_from_wire, vote_to_wire};
 use crate::write::error::{CommittedCommand, ProposeError, Rejected, SubmitError};
@@ -96,6 +97,19 @@ impl NodeService {
         Ok(raft)
     }
 
+    /// True if the caller has the latest disk of a member of this cluster. A clone of a machine has a member's name too.
+    fn is_from_member(&self, request: &wire::PeerStatusRequest) -> bool {
+        let context = &self.node.context;
+        let Some(disk) = request.disk.as_ref().map(DiskState::from_wire) else { return false };
+        let Some(cluster_id) = self.node.membership.bootstrap_state.state().cluster_id else { return false };
+        // The members are unknown until Raft runs.
+        let members = context.members();
+        let is_listed = members.is_empty() || members.iter().any(|member| member.node_id == disk.node_id);
+        request.cluster_id.as_ref() == cluster_id.to_be_bytes()
+            && is_listed
+            && context.disk_history.is_latest_copy(&disk)
+    }
+
     /// Checks and converts an append request. Distrusts the disk if the request shows that its log has diverged.
     fn admit_append(
         &self,
@@ -175,13 +189,16 @@ impl Node for NodeService {
         request: Request<wire::PeerStatusRequest>,
     ) -> Result<Response<wire::PeerStatusResponse>, Status> {
         let context = &self.node.context;
-        let caller = &request.get_ref().node_name;
-        // The request reveals the IP address of the caller, and proves that the caller is running.
-        if let (Some(source), Some(addr)) = (remote_addr(request.extensions()), context.peer_addrs().get(caller)) {
+        let status = self.node.health.peer_status(request.get_ref());
+        // The request reveals the IP address of a member, and proves that the member is running.
+        if self.is_from_member(request.get_ref())
+            && let Some(source) = remote_addr(request.extensions())
+            && let Some(addr) = context.peer_addrs().get(&request.get_ref().node_name)
+        {
             context.dialer.resolver.record_source(addr, source.ip());
             context.peers.record_running(addr);
         }
-        Ok(Response::new(self.node.health.peer_status(request.get_ref())))
+        Ok(Response::new(status))
     }
 
     async fn promise(&self, request: Request<wire::PromiseRequest>) -> Result<Response<wire::PromiseResponse>, Status> {

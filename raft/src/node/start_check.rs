@@ -58,6 +58,8 @@ pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_i
         }
         let Some(reason) = detect_other_cluster(cluster_id, &inner.membership.listed_peer_views()) else {
             context.waiting.send_replace(None);
+            // Peers that didn't answer learn of this start from this node's history. Only a peer can reject the disk.
+            _ = context.disk_history.check(&disk);
             // Clear `is_starting`: the vote and the log are about to advance, so the peers must stop checking them.
             context.peers.present_disk(cluster_id, inner.storage.disk_state(node_id));
             return Ok(());
@@ -81,7 +83,7 @@ async fn check_with_peers(
     let mut views = Vec::new();
     let mut answers = context.peers.ask_all(addrs);
     while let Some((name, answer)) = answers.next().await {
-        let Ok(status) = answer else { continue };
+        let Some(status) = answer.ok().filter(|status| status.node_name == name) else { continue };
         if !status.disk_rejection.is_empty() {
             return Err(StartCheckError::Untrusted(UntrustedDisk::outdated(cluster_id, &name, &status.disk_rejection)));
         }

@@ -5,6 +5,9 @@
 //! sends the state of its disk to its peers at its start, and again with every status request. A peer that remembers a
 //! later state rejects the disk, and the node stops. A log that has lost only uncommitted entries is accepted.
 //!
+//! Any copy can call this node, also one that runs in a staging cluster. A request therefore changes the history only
+//! during the caller's start, when its log is checked too. All other records come from the answers of members.
+//!
 //! The history is also stored on disk, because a copy is most often restored while all nodes are stopped.
 
 use crate::types::{RaftTypes, log_pos, pos_from_wire, pos_to_wire};
@@ -55,7 +58,7 @@ pub(crate) enum OutdatedDisk {
 }
 
 impl DiskHistory {
-    /// Checks a disk against its history, and records its current start.
+    /// Checks a disk against its history. Records the start of a disk that is starting.
     pub(crate) fn check(&self, disk: &DiskState) -> Result<(), OutdatedDisk> {
         let mut records = self.records.lock();
         let record = record_of(&mut records, disk.node_id);
@@ -72,8 +75,16 @@ impl DiskHistory {
             let index = |pos: Option<LogPos>| pos.map_or(0, |pos| pos.index);
             return Err(OutdatedDisk::LostEntries { known: index(record.committed), found: index(disk.last) });
         }
-        self.record_start(record, disk.incarnation, disk.start_id);
+        if disk.is_starting {
+            self.record_start(record, disk.incarnation, disk.start_id);
+        }
         Ok(())
+    }
+
+    /// True if the disk has the recorded start, or a later start with all recorded entries.
+    pub(crate) fn is_latest_copy(&self, disk: &DiskState) -> bool {
+        let Some(record) = self.records.lock().get(&disk.node_id).copied() else { return true };
+        disk.start_id == record.start_id || (disk.incarnation > record.incarnation && disk.last >= record.committed)
     }
 
     fn record_start(&self, record: &mut PeerDisk, incarnation: u64, start_id: u64) {
@@ -244,5 +255,16 @@ mod tests {
         assert_eq!(other.to_wire(), history().to_wire());
         let error = other.check(&DiskState { incarnation: 2, ..disk() }).unwrap_err();
         assert!(matches!(error, OutdatedDisk::MissedStart { starts: 3 }), "{error}");
+    }
+
+    #[test]
+    fn a_copy_that_has_started_elsewhere_does_not_displace_the_disk() {
+        let history = history();
+        let copy = DiskState { incarnation: 4, start_id: 44, last: Some(pos(4, 20)), is_starting: false, ..disk() };
+        history.check(&copy).unwrap();
+        assert!(!history.is_latest_copy(&copy));
+        history.check(&disk()).unwrap();
+        assert!(history.is_latest_copy(&disk()));
+        assert!(history.is_latest_copy(&DiskState { last: disk().last, ..copy }), "the node has restarted unnoticed");
     }
 }

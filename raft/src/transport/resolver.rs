@@ -1,7 +1,7 @@
 //! Finds the IP addresses of peers and connects to them, also while DNS is slow, down or out of date.
 //!
 //! Name lookups run in the background, at most one for each peer, and a result is kept until a later lookup succeeds. A
-//! connection waits for DNS only if no address is known. A peer's own requests reveal its address too, which helps
+//! connection waits for DNS only if no address is known. A member's requests reveal its address too, which helps
 //! while DNS still returns the address of a replaced pod.
 //!
 //! A *target* is a peer's host:port, and an *address* is an IP address and port at which it may be reached.

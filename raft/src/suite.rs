@@ -49,7 +49,7 @@ async fn passes_openraft_storage_tests() {
 }
 
 #[tokio::test]
-async fn notices_that_a_leader_replaces_committed_entries() {
+async fn refuses_to_delete_committed_entries() {
     let (_dir, mut log, _machine) = OnDisk.build().await.unwrap();
     let id = |index| log_id(LogPos { term: 1, index });
     let records = (0..6).map(|index| LogRecord { pos: LogPos { term: 1, index }, body: vec![0].into() }).collect();
@@ -57,8 +57,9 @@ async fn notices_that_a_leader_replaces_committed_entries() {
     log.save_committed(Some(id(3))).await.unwrap();
     log.truncate_after(Some(id(3))).await.unwrap();
     assert_eq!(log.first_lost_commit_index(), None, "entries that were never committed may go");
-    log.truncate_after(Some(id(2))).await.unwrap();
-    log.truncate_after(Some(id(1))).await.unwrap();
+    log.truncate_after(Some(id(2))).await.unwrap_err();
+    log.truncate_after(Some(id(1))).await.unwrap_err();
+    assert_eq!(log.store().state().last, Some(LogPos { term: 1, index: 3 }));
     assert_eq!(log.first_lost_commit_index(), Some(3));
 }
 

@@ -36,8 +36,8 @@ impl RaftLog {
         Self { store, ..self.clone() }
     }
 
-    /// Index of the first committed entry that a leader replaced since the start. That happens only if the cluster
-    /// has lost committed entries.
+    /// Index of the first committed entry that a leader has tried to replace, which ends Raft. That happens only if
+    /// the cluster has lost committed entries.
     pub(crate) fn first_lost_commit_index(&self) -> Option<u64> {
         self.first_lost_commit_index.get().copied()
     }
@@ -170,11 +170,8 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         // The saved commit index may lie beyond the end of the log.
         let last_committed = state.committed.min(state.last);
         if last_committed.is_some_and(|committed| committed.index >= first_removed) {
-            tracing::error!(
-                index = first_removed,
-                "the leader replaces a log entry that was committed: another node runs with an older copy of its disk"
-            );
             self.first_lost_commit_index.get_or_init(|| first_removed);
+            return Err(io::Error::other(format!("refusing to delete the committed log entry {first_removed}")));
         }
         self.run_blocking(move |store| store.truncate_after(last_kept)).await
     }

@@ -48,4 +48,13 @@ impl Context {
             self.disk_space.set_unusable(problem);
         }
     }
+
+    /// Stops using a disk with the committed log entry `index`, which the leader lacks.
+    pub(crate) fn distrust_disk_ahead_of_leader(&self, index: u64) {
+        let reason = format!(
+            "the leader lacks the committed log entry {index}: a quorum runs with older copies of its disks, and this \
+             node's files may have the only copy of the latest writes"
+        );
+        self.distrust_disk(UntrustedDisk { reason, cluster_id: self.identity.get().map(|me| me.cluster_id) });
+    }
 }

@@ -88,13 +88,29 @@ async fn poll_peers(context: Arc<Context>) {
 /// Asks all peers for their status, and processes the answers that arrive within [`POLL_INTERVAL`].
 async fn poll_peers_once(context: Arc<Context>) {
     let addrs: Vec<String> = context.peer_addrs().into_values().collect();
+    let applied_index = context.state.published.applied_index();
+    let polled_at = Instant::now();
     let mut poll = std::pin::pin!(context.peers.poll(addrs));
     let is_late = tokio::time::timeout(POLL_INTERVAL, &mut poll).await.is_err();
     merge_and_check_disk_history(&context);
+    check_length_of_leader_log(&context, applied_index, polled_at);
     context.record_running_peers();
     if is_late {
         // A later round uses the late answers.
         context.stopping.run_until_cancelled(poll).await;
+    }
+}
+
+/// Distrusts this node's disk if the leader's log, after `applied_at`, ends before `applied_index`. Old copies of disks
+/// can elect the same leader in the same term again, whose appends then contradict no entry.
+fn check_length_of_leader_log(context: &Context, applied_index: u64, applied_at: Instant) {
+    for PeerSample { status, asked_at, .. } in context.cluster_samples().into_values() {
+        let is_leader = status.leader == Some(status.node_id) && context.term().is_some_and(|own| status.term >= own);
+        // A leader with a full disk may have failed to write entries that its followers have.
+        let is_log_current = asked_at >= applied_at && !status.low_disk_space;
+        if is_leader && is_log_current && status.last.is_some_and(|last| last.index < applied_index) {
+            context.distrust_disk_ahead_of_leader(applied_index);
+        }
     }
 }
 
@@ -173,8 +189,7 @@ async fn watch_raft_and_health(inner: Arc<Inner>) {
                 tracing::info!("the address of a member has changed");
             }
             if let Some(index) = inner.storage.log.current().first_lost_commit_index() {
-                let reason = format!("this node has applied log entries from {index} on, which the cluster has lost");
-                context.distrust_disk(UntrustedDisk { reason, cluster_id: Some(me.cluster_id) });
+                context.distrust_disk_ahead_of_leader(index);
             }
             update_leadership(&inner, &metrics);
             update_feature_level(context, &me);

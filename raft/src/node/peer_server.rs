@@ -3,7 +3,6 @@
 //! levels are compatible.
 
 use crate::consensus::instance::{Raft, RunningRaft};
-use crate::context::untrusted_disk::UntrustedDisk;
 use crate::election::task::{VoteKind, answer_probe, answer_vote};
 use crate::entry_codec;
 use crate::node::apply_backlog::ApplyBacklog;
@@ -13,7 +12,9 @@ use crate::state::snapshot_codec;
 use crate::transport::channels::MAX_NODE_MESSAGE_BYTES;
 use crate::transport::disk_history::DiskState;
 use crate::transport::limits::call_timeout;
-use crate::types::{TypeConfig, log_id_from_wire, log_id_to_wire, log_pos, vote_from_wire, vote_to_wire};
+use crate::types::{
+    LogId, TypeConfig, log_id_from_wire, log_id_to_wire, log_pos, stored_vote, vote_from_wire, vote_to_wire,
+};
 use crate::write::error::{CommittedCommand, ProposeError, Rejected, SubmitError};
 use crate::write::submitter::CommandSubmitter;
 use futures::stream::{BoxStream, Stream, StreamExt};
@@ -129,13 +130,8 @@ impl NodeService {
         }
         let prev_log_id = log_id_from_wire(request.prev);
         let leader_commit = log_id_from_wire(request.commit);
-        // A deposed leader may still send entries that were never committed.
-        let own_vote = self.node.storage.log.store().state().vote;
-        if own_vote.is_none_or(|own| vote_term >= own.term) {
-            for leader_entry in prev_log_id.iter().chain(&leader_commit) {
-                self.distrust_if_diverged(log_pos(leader_entry));
-            }
-        }
+        let sent_ids = entries.iter().map(|entry| &entry.log_id);
+        self.check_leader_log(vote_term, sent_ids.chain(&prev_log_id).chain(&leader_commit))?;
         Ok((raft, AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }))
     }
 
@@ -152,21 +148,22 @@ impl NodeService {
         }
     }
 
-    /// Distrusts the disk if `leader_entry` has the index of the last applied entry, but another term. The
-    /// two logs then have different histories.
-    fn distrust_if_diverged(&self, leader_entry: LogPos) {
+    /// Fails and distrusts the disk if a log with these entries can't contain the entries that this node has applied.
+    /// Raft must not see such a request, because it would replace the applied entries or take them for the leader's.
+    fn check_leader_log<'a>(&self, leader_term: u64, ids: impl IntoIterator<Item = &'a LogId>) -> Result<(), Status> {
         let context = &self.node.context;
-        let applied = context.state.published.summary().applied;
-        if let Some(applied) = applied
-            && leader_entry.index == applied.index
-            && leader_entry.term != applied.term
+        // A deposed leader may still send entries that were never committed.
+        let is_deposed = self.node.storage.log.store().state().vote.is_some_and(|own| leader_term < own.term);
+        if !is_deposed
+            && let Some(applied) = context.state.published.summary().applied
+            && ids.into_iter().any(|id| !can_share_log(log_pos(id), applied))
         {
-            let reason = format!(
-                "the leader has log entry {} of term {}, but this node applied one of term {}",
-                applied.index, leader_entry.term, applied.term
-            );
-            context.distrust_disk(UntrustedDisk { reason, cluster_id: context.identity.get().map(|me| me.cluster_id) });
+            context.distrust_disk_ahead_of_leader(applied.index);
         }
+        if context.untrusted_disk.initialized() || context.fatal_error.initialized() {
+            return Err(self.raft_not_running());
+        }
+        Ok(())
     }
 
     /// Fails while the disk is low on space. Call it before anything is written.
@@ -177,6 +174,11 @@ impl NodeService {
             None => Ok(()),
         }
     }
+}
+
+/// True if one log can have both positions. The terms in a log never decrease.
+fn can_share_log(a: LogPos, b: LogPos) -> bool {
+    a.term == b.term || a.term.cmp(&b.term) == a.index.cmp(&b.index)
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -268,6 +270,7 @@ impl Node for NodeService {
             .await
             .map_err(|error| Status::aborted(format!("the snapshot was rejected: {error}")))?;
         let meta = file.meta().map_err(|error| Status::aborted(error.to_string()))?;
+        self.check_leader_log(stored_vote(&vote).term, &meta.last_log_id)?;
         let snapshot = openraft::Snapshot { meta, snapshot: file };
         let answer = raft.install_full_snapshot(vote, snapshot).await.map_err(raft_ended)?;
         context.record_leader_contact(None);

@@ -6,6 +6,7 @@ use prefixd_harness::command_line::{ctl, ctl_ok};
 use prefixd_harness::durations::Durations;
 use prefixd_harness::options::{rounds, seeded_rng, sized};
 use prefixd_harness::producer::{Producer, block_hash};
+use prefixd_harness::shim::variables_for_read_errors;
 use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -227,4 +228,28 @@ async fn damaged_nodes_without_a_quorum_keep_their_files_until_a_recovery() {
     }
     assert!(producer.assert_all_found(&cluster).await >= 20);
     cluster.assert_no_panic();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_start_with_read_errors_loses_nothing() {
+    let mut cluster = Cluster::new(1, &["--snapshot-log-entries=10", "--keep-log-entries=1"]);
+    cluster.start().await;
+    let producer = Producer::new(0);
+    let needs_snapshot = async || {
+        let chain = producer.known_chains() as u64;
+        producer.report_all(&cluster, 0, chain..chain + 1).await;
+        if cluster.wait_voter(0).await.purged_index > 0 { Ok(()) } else { Err("the log is complete") }
+    };
+    cluster.wait("a purge of the log", needs_snapshot).await;
+    let node = &mut cluster.nodes[0];
+    node.stop_cleanly().await;
+    for file_name in ["manifest", "db", "conf", "log.redb", "log.mark", "identity"] {
+        node.env = variables_for_read_errors(file_name).into();
+        node.start();
+        node.wait_failure().await;
+        assert!(!node.log().contains("data directory away"), "{file_name}: {}", node.log());
+    }
+    node.env.clear();
+    cluster.start().await;
+    producer.assert_all_found(&cluster).await;
 }

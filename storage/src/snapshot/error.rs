@@ -3,8 +3,6 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use rustix::io::Errno;
-
 use crate::codec::{ChecksumMismatch, CodecError};
 use crate::failure::{FailureKind, kind_of};
 
@@ -76,16 +74,16 @@ pub enum SnapshotError {
 }
 
 impl SnapshotError {
-    /// Returns true if the content on disk is damaged or unreadable, so that the snapshot should be set aside.
+    /// Returns true if the content on disk is damaged, so that the snapshot should be set aside. A failed read says
+    /// nothing about the content.
     ///
     /// sled has no single error for damage and may even panic, so all its failures count, except for a held lock and a
-    /// lack of resources or permissions. A manifest of a later release counts too; `SnapshotStore::find_later_format`
+    /// failed system call. A manifest of a later release counts too; `SnapshotStore::find_later_format`
     /// detects that case beforehand.
     pub fn is_damage(&self) -> bool {
         match self {
             SnapshotError::Io { source, .. } => {
                 matches!(source.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
-                    || source.raw_os_error() == Some(Errno::IO.raw_os_error())
             }
             SnapshotError::Database { source, .. } => !source.is_caused_by_environment(),
             SnapshotError::Manifest { .. } | SnapshotError::Damaged { .. } => true,
@@ -118,12 +116,13 @@ pub enum SledError {
 impl SledError {
     /// Returns true if the content of the files can't be the cause of the failure.
     fn is_caused_by_environment(&self) -> bool {
-        const ERRNOS: [Errno; 6] = [Errno::ACCESS, Errno::PERM, Errno::ROFS, Errno::NOMEM, Errno::MFILE, Errno::NFILE];
-        let code = match self {
-            SledError::Failed(sled::Error::Io(error)) => error.raw_os_error(),
-            SledError::Failed(_) | SledError::Panicked { .. } => None,
+        let is_failed_call = match self {
+            SledError::Failed(sled::Error::Io(error)) => {
+                error.raw_os_error().is_some() && error.kind() != io::ErrorKind::NotFound
+            }
+            SledError::Failed(_) | SledError::Panicked { .. } => false,
         };
-        self.is_disk_full() || self.is_locked() || ERRNOS.iter().any(|errno| code == Some(errno.raw_os_error()))
+        self.is_disk_full() || self.is_locked() || is_failed_call
     }
 
     pub(super) fn is_disk_full(&self) -> bool {
@@ -177,14 +176,15 @@ pub struct StreamTotals {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rustix::io::Errno;
 
     #[test]
-    fn a_held_lock_or_a_lack_of_resources_is_not_damage() {
+    fn a_held_lock_or_a_failed_system_call_is_not_damage() {
         for (cause, is_damage) in [
             (io::Error::other("the lock is held"), false),
             (io::Error::from(Errno::MFILE), false),
             (io::Error::from(Errno::ACCESS), false),
-            (io::Error::from(Errno::IO), true),
+            (io::Error::from(Errno::IO), false),
             (io::Error::from(io::ErrorKind::UnexpectedEof), true),
         ] {
             let source = SledError::Failed(sled::Error::Io(cause));

@@ -16,6 +16,8 @@
  * Wrong clocks: PREFIXD_SHIM_CLOCK names a file of eight bytes, the offset of the wall clock in microseconds. It may change at
  * any time. The monotonic clock stays right.
  *
+ * Failed reads: PREFIXD_SHIM_READ_ERROR is the name of the files whose reads fail with EIO.
+ *
  * Large machines: PREFIXD_SHIM_CORES is the number of cores that the process sees.
  *
  * No change may happen without its journal entry: a call that the library doesn't support ends the process.
@@ -406,7 +408,7 @@ EXPORT ssize_t copy_file_range(int in, off64_t *from, int out, off64_t *to, size
     return real_copy_file_range(in, from, out, to, len, flags);
 }
 
-/* ---- syncing ---- */
+/* ---- reading ---- */
 
 static int is_named(int fd, const char *name) {
     char link[64], path[PATH_MAX];
@@ -417,6 +419,25 @@ static int is_named(int fd, const char *name) {
     const char *slash = strrchr(path, '/');
     return slash && strcmp(slash + 1, name) == 0;
 }
+
+static int fails_reads(int fd) {
+    const char *name = getenv("PREFIXD_SHIM_READ_ERROR");
+    if (!name || !is_named(fd, name)) return 0;
+    errno = EIO;
+    return 1;
+}
+
+EXPORT ssize_t read(int fd, void *to, size_t bytes) {
+    REAL(ssize_t, read, (int, void *, size_t));
+    return fails_reads(fd) ? -1 : real_read(fd, to, bytes);
+}
+
+EXPORT ssize_t pread64(int fd, void *to, size_t bytes, off64_t offset) {
+    REAL(ssize_t, pread64, (int, void *, size_t, off64_t));
+    return fails_reads(fd) ? -1 : real_pread64(fd, to, bytes, offset);
+}
+
+/* ---- syncing ---- */
 
 static int is_ignored(int fd) { return ignores_fsync && (!ignored_name[0] || is_named(fd, ignored_name)); }
 

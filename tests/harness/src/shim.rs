@@ -29,6 +29,11 @@ pub fn variables_for_cores(cores: usize) -> [(String, String); 3] {
     variables("PREFIXD_SHIM_CORES", &cores.to_string())
 }
 
+/// Returns the environment variables with which all reads of the files with this name fail.
+pub fn variables_for_read_errors(file_name: &str) -> [(String, String); 3] {
+    variables("PREFIXD_SHIM_READ_ERROR", file_name)
+}
+
 /// A node's wall clock, which can be set wrong while the node runs.
 pub struct WallClock(File);
 
@@ -144,7 +149,8 @@ impl UnsyncedWrites {
             let mut writes = self.writes("o", inode);
             writes.extend(self.writes("w", inode));
             dropped.writes += writes.len();
-            if !writes.is_empty() {
+            // A directory can have the inode of a removed file.
+            if !writes.is_empty() && path.is_file() {
                 undo_writes(&path, &writes, loss, rng);
             }
         }

@@ -181,7 +181,7 @@ pub enum DirProblem {
     #[error("this is a file; --data-dir must be an empty or new directory")]
     NotADirectory,
     /// [`move_damaged_files`] has no unused subdirectory left.
-    #[error("files were moved aside too often; replace the disk, or delete the directories damaged-*")]
+    #[error("files were moved aside too often; check the disk, and move the directories damaged-* to another disk")]
     TooManyDamagedDirs,
     /// [`move_damaged_files`] would leave too little space for the files that replace the moved files.
     #[error("there is no space for new files beside the old ones; free disk space, or replace the disk")]

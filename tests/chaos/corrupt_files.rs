@@ -190,7 +190,7 @@ async fn a_damaged_node_rejoins_three_times_without_an_operator() {
     cluster.nodes[2].kill();
     fs::remove_file(dir.join("log.mark")).unwrap();
     cluster.nodes[2].start();
-    cluster.wait_status(2, "the advice", |status| status.unready_reason.contains("delete the directories")).await;
+    cluster.wait_status(2, "the advice", |status| status.unready_reason.contains("move the directories")).await;
     fs::remove_dir_all(dir.join("damaged-1")).unwrap();
     cluster.wait_rejoined(2, node_id).await;
     cluster.assert_digests_equal().await;

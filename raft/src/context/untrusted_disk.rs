@@ -5,8 +5,8 @@ use crate::context::fatal_error::FatalError;
 
 /// Advice for a node that can't rejoin by itself.
 pub(crate) const ADVICE_WITHOUT_PEERS: &str = "This node has no --peers through which it could rejoin. Stop it, and \
-    empty its data directory. Then start it with the other nodes of its cluster in --peers. If there are none, start it \
-    as before, and run `prefixd ctl restore` if you have a backup";
+    move its data directory away, which may be the only copy. Then start it with the other nodes of its cluster in \
+    --peers. If there are none, start it as before, and run `prefixd ctl restore` if you have a backup";
 
 /// Advice for a node that waits to rejoin.
 const ADVICE_WITH_PEERS: &str = "This node keeps its files, and rejoins empty once it finds a quorum of its cluster \

@@ -26,9 +26,10 @@ pub(crate) fn finding(storage: &Storage) -> Option<Finding> {
         moved_to.display()
     );
     let fix = if config.can_rejoin() {
-        "read the reason in its log, and then delete these files or replace the disk"
+        "read the reason in its log; delete these files only if `prefixd ctl policy get` and `prefixd ctl template list` \
+         show your latest changes, and otherwise see \"Move the files back\" in docs/operate-a-cluster.md"
     } else {
-        "check the disk, set policies and templates again, and then delete these files"
+        "check the disk, and keep these files until you have restored a backup or set the policies and templates again"
     };
     Some(Finding::new(Severity::Degraded, codes::DATA_MOVED_ASIDE, problem, fix))
 }

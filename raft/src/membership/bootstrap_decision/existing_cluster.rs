@@ -13,7 +13,7 @@ pub(super) fn join_existing(seen: &Observations<'_>, cluster_id: u128) -> Action
         return Action::Stop {
             reason: format!(
                 "the cluster {cluster_id:032x} knows this disk ({:016x}) as {}, not as {}; start it with \
-                 --node-name={}, or empty its data directory",
+                 --node-name={}, or move its data directory away",
                 other.node_id, other.name, seen.identity.name, other.name
             ),
         };
@@ -29,8 +29,8 @@ pub(super) fn join_existing(seen: &Observations<'_>, cluster_id: u128) -> Action
         }
         Some(held) if held.cluster_id() != cluster_id => Action::Stop {
             reason: format!(
-                "this disk has promised to found {held}, but its peers belong to cluster {cluster_id:032x}; empty its \
-                 data directory to let it join them"
+                "this disk has promised to found {held}, but its peers belong to cluster {cluster_id:032x}; move its \
+                 data directory away to let it join them"
             ),
         },
         // No peer lists this disk, but only the leader's list proves that the disk was replaced.
@@ -53,8 +53,8 @@ pub(super) fn join_one_of_several(seen: &Observations<'_>) -> Action {
     }
     let described = seen.clusters().into_iter().map(|(id, names)| format!("{id:032x} at {}", names.join(",")));
     let reason = format!(
-        "the peers belong to different clusters ({}); remove the nodes of the wrong cluster from --peers, or start \
-         them with empty data directories",
+        "the peers belong to different clusters ({}); remove the nodes of the wrong cluster from --peers, or move \
+         their data directories away",
         Vec::from_iter(described).join("; ")
     );
     Action::Wait { reason }

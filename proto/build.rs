@@ -41,6 +41,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     prost.field_attribute(".prefixd.admin.v1.StatusResponse.engines", "#[serde(skip)]");
     prost.field_attribute(".prefixd.admin.v1.StatusResponse.findings", "#[serde(skip)]");
+    prost.field_attribute(".prefixd.admin.v1.MemberStatus.findings", "#[serde(skip)]");
+    prost.field_attribute(".prefixd.admin.v1.MemberStatus.findings_unknown", "#[serde(skip)]");
     prost.bytes([".prefixd.node.v2"]);
     prost.message_attribute(
         ".prefixd.admin.v1.Replica",

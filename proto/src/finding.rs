@@ -73,18 +73,27 @@ pub struct Finding {
     pub fix: String,
     /// True if `problem` may name tenants, engines or files, so that callers without a token must not see it.
     pub is_private: bool,
+    /// Names of the members that report the problem. It is empty in a cluster of one node, and for a problem that
+    /// follows from the list of members.
+    #[serde(default)]
+    pub nodes: Vec<String>,
 }
 
 impl Finding {
     /// Creates a private finding.
     pub fn new(severity: Severity, code: Code, problem: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { severity, code, problem: problem.into(), fix: fix.into(), is_private: true }
+        Self { severity, code, problem: problem.into(), fix: fix.into(), is_private: true, nodes: Vec::new() }
     }
 
     /// Allows callers without a token to see the problem.
     #[must_use]
     pub fn public(self) -> Self {
         Self { is_private: false, ..self }
+    }
+
+    /// Returns a suffix for the description, such as ` (reported by n1, n2)`. It is empty without `nodes`.
+    pub fn reported_by(&self) -> String {
+        if self.nodes.is_empty() { String::new() } else { format!(" (reported by {})", self.nodes.join(", ")) }
     }
 }
 
@@ -94,7 +103,7 @@ impl fmt::Display for Finding {
         if !self.fix.is_empty() {
             write!(f, "; {}", self.fix)?;
         }
-        Ok(())
+        f.write_str(&self.reported_by())
     }
 }
 
@@ -131,6 +140,7 @@ impl From<wire::Finding> for Finding {
         Self {
             severity,
             code: Code { name: finding.code.into(), headline: finding.headline.into() },
+            nodes: Vec::new(),
             problem: finding.problem,
             fix: finding.fix,
             is_private: finding.is_private,
@@ -151,7 +161,7 @@ mod tests {
             let json = serde_json::to_value(received).unwrap();
             let expected = serde_json::json!({
                 "severity": severity.as_str(), "code": "example", "headline": "An example",
-                "problem": "it is broken", "fix": "repair it", "is_private": true,
+                "problem": "it is broken", "fix": "repair it", "is_private": true, "nodes": [],
             });
             assert_eq!(json, expected);
             assert_eq!(serde_json::from_value::<Finding>(json).unwrap(), sent);

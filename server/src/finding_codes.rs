@@ -22,6 +22,8 @@ pub const DISK_FAILED: Code = Code::new("disk_failed", "The node is running with
 
 /// A voter doesn't answer, but a quorum does.
 pub const VOTER_MISSING: Code = Code::new("voter_missing", "A node is missing");
+/// A member can't be asked for its findings.
+pub const FINDINGS_UNKNOWN: Code = Code::new("findings_unknown", "The state of a node is unknown");
 
 /// A member answers, but isn't ready.
 pub const NODE_NOT_READY: Code = Code::new("node_not_ready", "A node is not ready");

@@ -5,6 +5,7 @@ use crate::membership::admin_changes::MemberAnswer;
 use crate::membership::admin_forwarding::{Leader, with_timeout};
 use crate::membership::state::MembershipState;
 use crate::runtime::resident_bytes;
+use futures::future::join_all;
 use prefixd_proto::admin as wire;
 use prefixd_proto::node::{PeerStatusResponse, Progress};
 
@@ -12,8 +13,33 @@ use prefixd_proto::node::{PeerStatusResponse, Progress};
 const LEADER_WAIT_TIMEOUTS: u32 = 2;
 
 impl MembershipState {
-    /// Lists the members as the leader sees them, or as this node does if no leader answers.
+    /// Lists the members, with the findings of all other members that answer.
     pub(crate) async fn list_members(&self) -> wire::ListMembersResponse {
+        let mut list = self.list_members_without_findings().await;
+        let own_id = self.bootstrap_state.state().node_id;
+        let answering = list.members.iter_mut().filter(|row| row.ready.is_some() && row.node_id != own_id);
+        join_all(answering.map(|row| self.add_findings(row))).await;
+        list
+    }
+
+    async fn add_findings(&self, row: &mut wire::MemberStatus) {
+        match self.fetch_findings(row).await {
+            Some(findings) => row.findings = findings,
+            None => row.findings_unknown = true,
+        }
+    }
+
+    async fn fetch_findings(&self, member: &wire::MemberStatus) -> Option<Vec<wire::Finding>> {
+        let addr = self.context.dialer.addr(&member.name, &member.node_addr);
+        let mut client = self.admin_client(&addr).ok()?;
+        let limit = self.context.config.timing.election_max;
+        let response = tokio::time::timeout(limit, client.status(wire::StatusRequest {})).await.ok()?;
+        let status = response.ok()?.into_inner();
+        (status.node_id == member.node_id).then_some(status.findings)
+    }
+
+    /// Lists the members as the leader sees them, or as this node does if no leader answers.
+    async fn list_members_without_findings(&self) -> wire::ListMembersResponse {
         let Some(mut list) = self.fetch_members_from_leader().await else {
             return self.list_members_locally().await;
         };

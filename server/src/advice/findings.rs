@@ -1,6 +1,6 @@
 //! Assembles the *findings*, the current problems that the status, the overview, the doctor and the metrics show.
 //!
-//! A node sends some findings in its status. This module derives the others from the list of members. A voter is
+//! Each node sends some findings in its status. This module derives the others from the list of members. A voter is
 //! *missing* if it doesn't answer. A *public* finding is also shown to callers without a token. `status` is always the
 //! status of the queried node.
 
@@ -23,11 +23,11 @@ pub(crate) const NO_FIX: &str = "";
 /// The findings that describe only an effect, whose cause may be another finding.
 const SYMPTOMS: [Code; 5] = [LOOKUPS_FAILING, REPORTS_FAILING, CALLS_FAILING, codes::NAMES_UNKNOWN, codes::HITS_MISSED];
 
-/// Returns all findings of the node with this `status`, the most important first: the causes of an outage, and then
+/// Returns the findings of the queried node and of `list`, the most important first: the causes of an outage, and then
 /// all others by severity. Among findings of equal severity, those of the cluster come first, and symptoms last.
 pub fn all(status: &StatusResponse, list: &ListMembersResponse) -> Vec<Finding> {
     let mut findings = of_cluster(status, list);
-    findings.extend(status.findings.iter().cloned().map(Finding::from));
+    findings.extend(of_members(status, list));
     // Any other finding may be the reason why no engine reports, and must not be outranked by its consequence.
     if findings.is_empty()
         && let Some(engines @ EngineCounts { total: 0, without_events: 0, .. }) = &status.engines
@@ -40,6 +40,34 @@ pub fn all(status: &StatusResponse, list: &ListMembersResponse) -> Vec<Finding> 
         Reverse((causes_outage, finding.severity, is_cause))
     });
     findings
+}
+
+/// Returns the findings in the statuses of the members, each once and with the members that report it.
+fn of_members(status: &StatusResponse, list: &ListMembersResponse) -> Vec<Finding> {
+    if list.members.len() <= 1 {
+        return status.findings.iter().cloned().map(Finding::from).collect();
+    }
+    let of_peers = list.members.iter().map(|member| (&member.name, &member.findings));
+    let mut merged: Vec<Finding> = Vec::new();
+    for (name, findings) in std::iter::once((&status.node_name, &status.findings)).chain(of_peers) {
+        for finding in findings.iter().cloned().map(Finding::from) {
+            match merged.iter_mut().find(|known| is_same_problem(known, &finding) && !known.nodes.contains(name)) {
+                Some(known) => {
+                    known.severity = known.severity.max(finding.severity);
+                    known.nodes.push(name.clone());
+                    known.nodes.sort();
+                }
+                None => merged.push(Finding { nodes: vec![name.clone()], ..finding }),
+            }
+        }
+    }
+    merged
+}
+
+/// True if two findings differ at most in their numbers, which each node measures by itself.
+fn is_same_problem(a: &Finding, b: &Finding) -> bool {
+    let is_text = |word: &&str| word.trim_matches(['(', ')', '%', ',', ':', ';']).parse::<f64>().is_err();
+    a.code == b.code && a.problem.split(' ').filter(is_text).eq(b.problem.split(' ').filter(is_text))
 }
 
 /// Returns the findings about the quorum and the members, causes before their effects. While writes are down, the only
@@ -56,6 +84,7 @@ pub fn of_cluster(status: &StatusResponse, list: &ListMembersResponse) -> Vec<Fi
         let unready = list.members.iter().filter(|member| member.ready == Some(false));
         findings.extend(unready.map(|member| unready_member(status, member)));
         findings.extend(list.members.iter().filter_map(|member| disk_problem(status, member)));
+        findings.extend(unknown_findings(status, list));
     }
     findings.into_iter().map(Finding::public).collect()
 }
@@ -215,6 +244,16 @@ fn missing_voters(voters: &Voters<'_>, list: &ListMembersResponse) -> Option<Fin
         None => fix_for_missing(&voters.missing, voters.missing.len(), list),
     };
     Some(Finding::new(Severity::Degraded, codes::VOTER_MISSING, problem, fix))
+}
+
+fn unknown_findings(status: &StatusResponse, list: &ListMembersResponse) -> Option<Finding> {
+    // A missing voter has its own finding.
+    let is_unknown = |member: &&MemberStatus| member.findings_unknown || (!member.voter && member.ready.is_none());
+    let unknown: Vec<&MemberStatus> = list.members.iter().filter(is_unknown).collect();
+    let fix =
+        format!("run `prefixd ctl --admin {} status`; start or remove a node that is down", unknown.first()?.node_addr);
+    let problem = format!("{} can't read the findings of {}", status.node_name, join_names(&unknown));
+    Some(Finding::new(Severity::Degraded, codes::FINDINGS_UNKNOWN, problem, fix))
 }
 
 fn cut_links(member: &MemberStatus) -> Option<Finding> {

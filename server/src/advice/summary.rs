@@ -80,7 +80,7 @@ impl StatusSummary {
     /// The problem and what it means, in whole sentences.
     pub fn explanation(&self) -> String {
         let Some(finding) = self.worst() else { return sentence(&self.description) };
-        let problem = sentence(&finding.problem);
+        let problem = sentence(&format!("{}{}", finding.problem, finding.reported_by()));
         match finding.severity {
             Severity::Degraded | Severity::Failing => problem,
             Severity::NoHints => format!("{problem} Gateways can't route by cached prefixes."),
@@ -300,8 +300,9 @@ mod tests {
     fn failures_of_clients_come_first_and_are_not_explained_in_public() {
         let finding = |severity, text| Finding::new(severity, Code::new(text, "A headline"), text, "").into();
         let findings = vec![finding(Severity::Degraded, "minor"), finding(Severity::Failing, "private")];
-        let summary = StatusSummary::of(&StatusResponse { findings, ..Default::default() }, &list(None, "n0+ n1! n2!"));
-        assert_eq!(summary.to_string(), "FAILING: private");
+        let status = StatusResponse { node_name: "n0".into(), findings, ..Default::default() };
+        let summary = StatusSummary::of(&status, &list(None, "n0+ n1! n2!"));
+        assert_eq!(summary.to_string(), "FAILING: private (reported by n0)");
         assert!(!summary.public_explanation().contains("private"));
         assert_eq!(code_names(&summary), ["private", "no_quorum", "minor"]);
     }
@@ -371,5 +372,24 @@ mod tests {
             assert_eq!(summary.headline(), headline);
             assert_eq!(summary.explanation(), explanation);
         }
+    }
+
+    #[test]
+    fn shows_each_finding_of_the_members_once_with_its_nodes() {
+        let full = |problem: &str| Finding::new(Severity::Degraded, INDEX_FULL, problem, NO_FIX).into();
+        let status =
+            StatusResponse { node_name: "n0".into(), findings: vec![full("t1 has 97%")], ..Default::default() };
+        let mut cluster = list(Some(0), "n0+ n1+ n2+");
+        cluster.members[2].findings = vec![full("t2 has 98%"), full("t1 has 99%")];
+        let shown = Vec::from_iter(StatusSummary::of(&status, &cluster).findings().iter().map(Finding::to_string));
+        assert_eq!(shown, ["t1 has 97% (reported by n0, n2)", "t2 has 98% (reported by n2)"]);
+    }
+
+    #[test]
+    fn a_member_that_cannot_be_asked_is_never_ok() {
+        let unread_voter = with_n1(Some(0), "n0+ n1+ n2+", |member| member.findings_unknown = true);
+        assert_eq!(code_names(&unread_voter), ["findings_unknown"]);
+        let silent_learner = with_n1(Some(0), "n0+ n1?!", |_| {});
+        assert_eq!(code_names(&silent_learner), ["findings_unknown"]);
     }
 }

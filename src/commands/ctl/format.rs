@@ -37,8 +37,15 @@ pub(super) fn status(status: &StatusResponse, findings: &[Finding]) -> String {
         let occasion = if *is_compared { ", in the current period of a comparison" } else { "" };
         line("routing", format!("{policy} in the pool {pool}{occasion}"));
     }
+    out + &finding_lines(findings)
+}
+
+/// Formats one line for each finding.
+pub(super) fn finding_lines(findings: &[Finding]) -> String {
+    let mut out = String::new();
     for finding in findings {
-        line("finding", format!("{} ({}): {finding}", finding.code.name, finding.severity.as_str()));
+        let text = format!("{} ({}): {finding}", finding.code.name, finding.severity.as_str());
+        let _ = writeln!(out, "finding   {}", escape(&text));
     }
     out
 }

@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 /// Flags of `prefixd ctl status`.
 #[derive(Debug, clap::Args)]
 pub(super) struct ShowStatus {
-    /// Show only the summary and the table of all nodes
+    /// Show only the summary, the findings and the table of all nodes
     #[arg(long)]
     cluster: bool,
 }
@@ -27,7 +27,8 @@ impl ShowStatus {
         let summary = StatusSummary::of(&status, &list);
         let table = member::list_text(&list);
         if self.cluster {
-            args.print(&format!("{summary}\n{table}"), &member::list_json(&list, Some(&summary)));
+            let findings = format::finding_lines(summary.findings());
+            args.print(&format!("{summary}\n{findings}{table}"), &member::list_json(&list, Some(&summary)));
         } else {
             let details = format::status(&status, summary.findings());
             args.print(&format!("{summary}\n{details}\n{table}"), &format::status_json(&status, &summary));

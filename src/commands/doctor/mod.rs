@@ -42,7 +42,8 @@ If the nodes run the router, it also checks the router's ports.
 The command sends no inference requests unless you pass --send-request. If you use a gateway, run the command on the \
 gateway's host with the gateway's settings.
 
-Exit code: 0 if cache hits are possible; 1 if a problem prevents them, or calls fail; 2 for invalid flags.";
+Exit code: 0 if cache hits are possible; 1 if a problem prevents them, calls fail, or the findings can't be read \
+from a node port; 2 for invalid flags.";
 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
@@ -66,8 +67,8 @@ async fn check(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
     for result in nodes::read_status(setup).await {
         status = report.add("status", result).and(status);
     }
-    // The probes may find the cause of failing requests, but add nothing to another outage.
-    if setup.verdict.as_ref().is_none_or(|verdict| verdict.severity() != Some(Severity::Failing)) {
+    // The probes may find the cause of failing requests, and need no node port. They add nothing to another outage.
+    if setup.verdict.as_ref().is_some_and(|verdict| verdict.severity() != Some(Severity::Failing)) {
         status?;
     }
     probe(setup, report).await.and(status)

@@ -21,7 +21,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tonic::{Code, Status};
 
 /// Timeout of calls to the node port, which may ask other nodes.
-const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Difference between clocks that is worth a warning.
 const CLOCK_TOLERANCE_S: f64 = 10.0;
 
@@ -151,8 +151,8 @@ pub(super) async fn read_metrics(setup: &mut Setup) {
     }
 }
 
-/// Returns one result for each finding of a node. Without findings, the only result describes the quorum, or says why
-/// the findings are unknown.
+/// Returns one result for each finding of the members. Without findings, the only result describes the quorum, or says
+/// why the findings are unknown.
 pub(super) async fn read_status(setup: &mut Setup) -> Vec<Result<Outcome, Problem>> {
     let answer = ask_node_port(setup).await;
     match setup.verdict.as_ref().map(StatusSummary::findings) {
@@ -165,7 +165,7 @@ pub(super) async fn read_status(setup: &mut Setup) -> Vec<Result<Outcome, Proble
 async fn ask_node_port(setup: &mut Setup) -> Result<Outcome, Problem> {
     let first_node = setup.ports.iter().find_map(|ports| ports.node.clone());
     let Some(address) = setup.args.admin.clone().or(first_node) else {
-        return Ok(without_node_port("the node ports are only reachable from the nodes' own hosts"));
+        return Err(without_node_port("the node ports are only reachable from the nodes' own hosts"));
     };
     let port = NodePort::at(&address, setup.args.admin_tls.files());
     let mut admin = match port.connect(ADMIN_TIMEOUT).await {
@@ -173,7 +173,7 @@ async fn ask_node_port(setup: &mut Setup) -> Result<Outcome, Problem> {
         Err(error) if error.is::<UsageError>() => {
             return Err(Problem::new(error_chain(&*error), "Correct the flags for the node port."));
         }
-        Err(error) => return Ok(without_node_port(&error_chain(&*error))),
+        Err(error) => return Err(without_node_port(&error_chain(&*error))),
     };
     let answer = async {
         let status = admin.status(StatusRequest {}).await?.into_inner();
@@ -181,7 +181,7 @@ async fn ask_node_port(setup: &mut Setup) -> Result<Outcome, Problem> {
     };
     let (status, list) = match answer.await {
         Ok(answer) => answer,
-        Err(status) => return Ok(without_node_port(&port.describe_error(&status))),
+        Err(status) => return Err(without_node_port(&port.describe_error(&status))),
     };
     setup.cluster = (!status.cluster_id.is_empty()).then(|| hex(&status.cluster_id));
     if let Some(node) = setup.ports.iter().find(|node| node.cluster.is_some() && node.cluster != setup.cluster)
@@ -201,13 +201,13 @@ async fn ask_node_port(setup: &mut Setup) -> Result<Outcome, Problem> {
     Ok(Outcome::Ok(describe_quorum(&list)))
 }
 
-fn without_node_port(error: &str) -> Outcome {
+fn without_node_port(error: &str) -> Problem {
     // The second line is advice for `prefixd ctl`.
     let reason = error.lines().next().unwrap_or_default();
-    Outcome::Warning(Problem::new(
+    Problem::new(
         format!("the findings are unknown, because no node port is used: {reason}"),
         "Pass a node port with --admin, or run `prefixd ctl status` on a node.",
-    ))
+    )
 }
 
 /// Compares the clocks of the members with the clock of this machine.

@@ -63,7 +63,7 @@ async fn finds_the_tenant_of_a_token() {
     // The gRPC port is no node port, so nothing lists the tenants.
     let blind = run(&cluster, &format!("doctor --token-file {token} --admin {}:9090", cluster.nodes[0].host)).await;
     let parts = ["no node port is used", "warning: the token's tenant is unknown"];
-    assert!(blind.succeeded && parts.iter().all(|part| blind.stdout.contains(part)), "{}", blind.text());
+    assert!(!blind.succeeded && parts.iter().all(|part| blind.stdout.contains(part)), "{}", blind.text());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,7 +2,8 @@
 
 use super::deployment::{assert_names, doctor, serve_engine_pages};
 use prefixd_harness::cluster::Cluster;
-use prefixd_harness::command_line::prefixd;
+use prefixd_harness::command_line::{ctl, prefixd};
+use prefixd_harness::findings::has_finding;
 use prefixd_harness::shim::WallClock;
 use prefixd_net::{ALPN_GRPC, FlagFile, Identity, server_config};
 use prefixd_test_support::certs::{TestCa, TestFiles};
@@ -96,7 +97,22 @@ async fn names_a_lost_quorum() {
 
     let no_node_port = format!("{}:1", cluster.nodes[0].host);
     let output = doctor(&cluster, &["--admin", &no_node_port]).await;
-    assert!(output.stdout.contains("warning: the findings are unknown"), "{}", output.text());
+    assert!(!output.succeeded && output.stdout.contains("the findings are unknown"), "{}", output.text());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_healthy_node_shows_the_finding_of_another_node() {
+    let files = TestFiles::new();
+    let mut cluster = Cluster::new(3, &["--reload-interval=20ms"]);
+    cluster.nodes[2].flags.push(format!("--tenant-token-file={}", files.write("tokens", "leaked lookup:acme")));
+    cluster.start().await;
+    files.write("tokens", "new lokup:acme");
+    cluster.wait_status(2, "the typo", |status| has_finding(status, "file_rejected")).await;
+    let overview = ureq::get(format!("http://{}:8081/overview", cluster.nodes[0].host)).call();
+    for shown in [examine(&cluster, 0, &[]).await.stdout, ctl(&cluster, 0, &["status", "--cluster"]).await.stdout] {
+        assert!(shown.contains("file_rejected") && shown.contains("(reported by n2)"), "{shown}");
+    }
+    assert!(overview.unwrap().body_mut().read_to_string().unwrap().contains(r#""nodes":["n2"]"#));
 }
 
 #[tokio::test(flavor = "multi_thread")]

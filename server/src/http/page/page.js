@@ -110,8 +110,9 @@ function showEvents(events) {
   update("events", ...events.map(item));
 }
 
-function findingItem({ severity, headline, problem, fix }) {
-  const text = fix ? `${problem}; ${fix}` : problem;
+function findingItem({ severity, headline, problem, fix, nodes }) {
+  const reportedBy = nodes.length > 0 ? ` (reported by ${nodes.join(", ")})` : "";
+  const text = (fix ? `${problem}; ${fix}` : problem) + reportedBy;
   const label = element("span", { className: `state ${SIGNS[severity]}` }, `${headline}:`);
   return element("li", {}, label, " ", ...prose(text));
 }

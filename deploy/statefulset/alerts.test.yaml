@@ -121,7 +121,7 @@ tests:
         exp_samples:
           - { labels: '{alertname="PrefixdNodeStale",pod="cut-off"}', value: 1 }
           - { labels: '{alertname="PrefixdNodeStale",pod="empty"}', value: 1 }
-  - name: a link in one direction has no alert of its own, but a slow disk and a node that is behind do
+  - name: a link in one direction and a node that is a little behind have no alert of their own, but a slow disk does
     interval: 1m
     input_series:
       - { series: 'prefixd_findings{namespace="p",code="link_cut",severity="degraded"}', values: "1x20" }
@@ -132,6 +132,7 @@ tests:
         eval_time: 20m
         exp_samples:
           - { labels: '{alertname="PrefixdFinding",code="link_cut"}', value: 1 }
+          - { labels: '{alertname="PrefixdFinding",code="node_behind"}', value: 1 }
   - name: an index that keeps lacking blocks is an alert, and one that heals is none
     interval: 1m
     input_series:

@@ -1,5 +1,6 @@
 # `critical` should page somebody, `warning` can wait until the morning. `runbook` names the section that says what to do.
 # The chart replaces "prefixd" in the names of jobs by that of the release, and limits `absent` to the release.
+# Outside Kubernetes, there are no labels `pod` and `namespace`, so the alerts name the `instance` and the `job`.
 groups:
   - name: prefixd-clients
     rules:
@@ -20,15 +21,15 @@ groups:
         for: 3m
         labels: { severity: critical }
         annotations:
-          summary: Lookups on prefixd in {{ $labels.namespace }} fail or time out
+          summary: Lookups on prefixd in {{ or $labels.namespace $labels.job }} fail or time out
           description: Gateways route without hints. prefixd_grpc_results_total has the codes.
           runbook: deploy/statefulset/README.md#calls-fail
       - alert: PrefixdLookupsSlow
-        expr: histogram_quantile(0.95, sum by (namespace, job, pod, le) (rate(prefixd_lookup_latency_seconds_bucket[5m]))) > 0.025
+        expr: histogram_quantile(0.95, sum by (namespace, job, pod, instance, le) (rate(prefixd_lookup_latency_seconds_bucket[5m]))) > 0.025
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: 5% of the lookups on prefixd node {{ $labels.pod }} take {{ $value | humanizeDuration }} or more
+          summary: 5% of the lookups on prefixd node {{ or $labels.pod $labels.instance }} take {{ $value | humanizeDuration }} or more
           description: Every request of a gateway waits for its lookup.
           runbook: deploy/statefulset/README.md#calls-fail
       - alert: PrefixdReportsFail
@@ -39,7 +40,7 @@ groups:
         for: 3m
         labels: { severity: critical }
         annotations:
-          summary: Reports to prefixd in {{ $labels.namespace }} fail
+          summary: Reports to prefixd in {{ or $labels.namespace $labels.job }} fail
           description: Lookups are answered from an index that becomes stale. prefixd_grpc_results_total has the codes.
           runbook: deploy/statefulset/README.md#calls-fail
       - alert: PrefixdHintsLost
@@ -51,7 +52,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: Lookups on prefixd in {{ $labels.namespace }} match only {{ $value | humanizePercentage }} of their tokens
+          summary: Lookups on prefixd in {{ or $labels.namespace $labels.job }} match only {{ $value | humanizePercentage }} of their tokens
           description: That is less than a quarter of the last day's share, so engines compute more of the prompts.
           runbook: deploy/statefulset/README.md#hints-lost
   - name: prefixd-cluster
@@ -63,7 +64,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: prefixd in {{ $labels.namespace }} has no leader
+          summary: prefixd in {{ or $labels.namespace $labels.job }} has no leader
           description: Writes fail with UNAVAILABLE. Lookups are still answered, from data that gets stale. No acknowledged write is lost.
           runbook: deploy/statefulset/README.md#no-leader
       - alert: PrefixdLeaderChurn
@@ -71,7 +72,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: prefixd in {{ $labels.namespace }} changed its leader {{ $value | humanize }} times in 15 minutes
+          summary: prefixd in {{ or $labels.namespace $labels.job }} changed its leader {{ $value | humanize }} times in 15 minutes
           description: Each change delays writes. Usual causes are a slow disk, too little CPU, or packet loss.
           runbook: deploy/statefulset/README.md#leader-churn
       - alert: PrefixdQuorumMargin
@@ -79,14 +80,14 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: prefixd in {{ $labels.namespace }} can lose no further node
+          summary: prefixd in {{ or $labels.namespace $labels.job }} can lose no further node
           description: A node is down, unreachable or still catching up. Writes stop if another one fails.
           runbook: deploy/statefulset/README.md#node-down-or-not-ready
       - alert: PrefixdDigestMismatch
         expr: prefixd_diverged > 0
         labels: { severity: critical }
         annotations:
-          summary: The state of prefixd node {{ $labels.pod }} differs from the majority
+          summary: The state of prefixd node {{ or $labels.pod $labels.instance }} differs from the majority
           description: Their digests at the same log index differ. This is a bug or corrupted memory. The node keeps serving, and may give wrong hints.
           runbook: deploy/statefulset/README.md#digest-mismatch
       - alert: PrefixdMemberLags
@@ -94,15 +95,15 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: prefixd member {{ $labels.member }} in {{ $labels.namespace }} is {{ $value | humanize }} log entries behind
+          summary: prefixd member {{ $labels.member }} in {{ or $labels.namespace $labels.job }} is {{ $value | humanize }} log entries behind
           description: A quorum can't use it until it has caught up.
           runbook: deploy/statefulset/README.md#member-lags
       - alert: PrefixdNodeStale
-        expr: max by (namespace, job, pod) (prefixd_stale_seconds) > 10
+        expr: max by (namespace, job, pod, instance) (prefixd_stale_seconds) > 10
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: The index of prefixd node {{ $labels.pod }} is more than 10 s behind the cluster
+          summary: The index of prefixd node {{ or $labels.pod $labels.instance }} is more than 10 s behind the cluster
           description: Its lookups miss recent reports. The node is cut off, or receives or applies the log too slowly.
           runbook: deploy/statefulset/README.md#member-lags
       - alert: PrefixdIndexIncomplete
@@ -110,7 +111,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: The index in {{ $labels.namespace }} lacks blocks that the engines hold
+          summary: The index in {{ or $labels.namespace $labels.job }} lacks blocks that the engines hold
           description: Gateways miss cached prompts. prefixd ctl status names the replicas and the fix.
           runbook: deploy/statefulset/README.md#the-index-lacks-blocks
       # Covers every finding that has no alert of its own, except those of a fleet that was scaled to zero.
@@ -118,8 +119,8 @@ groups:
         expr: >-
           max by (namespace, job, code) (prefixd_findings{
           severity=~"degraded|no_hints",
-          code!~"voter_missing|node_not_ready|disk_problem|data_moved_aside|index_full",
-          code!~"digest_mismatch|slow_disk|node_behind|blocks_unplaced|blocks_missing",
+          code!~"node_not_ready|disk_problem|data_moved_aside|index_full",
+          code!~"digest_mismatch|slow_disk|blocks_unplaced|blocks_missing",
           code!~"certificate_expiring|certificate_expired|file_rejected|settings_rejected",
           code!~"blind_routing|pool_saturated",
           code!~"no_engines|no_ready_pods|all_engines_stopped"
@@ -127,7 +128,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: prefixd in {{ $labels.namespace }} reports the finding {{ $labels.code }}
+          summary: prefixd in {{ or $labels.namespace $labels.job }} reports the finding {{ $labels.code }}
           description: prefixd ctl status describes the problem and its fix.
           runbook: deploy/statefulset/README.md#other-findings
       - alert: PrefixdRequestsFail
@@ -135,7 +136,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: Clients of prefixd in {{ $labels.namespace }} get errors
+          summary: Clients of prefixd in {{ or $labels.namespace $labels.job }} get errors
           description: More than 5% of a model's requests fail, or clients refuse the certificate.
           runbook: deploy/statefulset/README.md#slow-or-failing-requests
       - alert: PrefixdIndexFull
@@ -143,7 +144,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: The index of prefixd in {{ $labels.namespace }} is full
+          summary: The index of prefixd in {{ or $labels.namespace $labels.job }} is full
           description: It evicts blocks that engines still have, so hits are lost. Give the nodes more memory, or raise --max-index-bytes or --max-index-entries if one is set.
           runbook: deploy/statefulset/README.md#index-full
       - alert: PrefixdReportsStopped
@@ -151,7 +152,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: No engine reports its cache to prefixd in {{ $labels.namespace }} any more
+          summary: No engine reports its cache to prefixd in {{ or $labels.namespace $labels.job }} any more
           description: Hints end with the time to live of the entries. Requests are still answered, but with more prefill.
           runbook: deploy/statefulset/README.md#hints-lost
   # The chart installs this group only with the router.
@@ -166,7 +167,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: Only {{ $value | humanizePercentage }} of the prompt tokens in {{ $labels.namespace }} are cached, less than half of yesterday
+          summary: Only {{ $value | humanizePercentage }} of the prompt tokens in {{ or $labels.namespace $labels.job }} are cached, less than half of yesterday
           description: Engines compute more of the prompts, so answers begin later.
           runbook: deploy/statefulset/README.md#hints-lost
       - alert: PrefixdRoutesBlindly
@@ -174,7 +175,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: prefixd in {{ $labels.namespace }} refuses many requests, or routes them without their cache
+          summary: prefixd in {{ or $labels.namespace $labels.job }} refuses many requests, or routes them without their cache
           description: The label reason of prefixd_route_requests_total says why, and prefixd ctl status says what to do.
           runbook: deploy/statefulset/README.md#slow-or-failing-requests
       - alert: PrefixdFirstTokenSlow
@@ -184,7 +185,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: 5% of the requests for {{ $labels.gen_ai_request_model }} in {{ $labels.namespace }} wait {{ $value | humanizeDuration }} or more for their first token
+          summary: 5% of the requests for {{ $labels.gen_ai_request_model }} in {{ or $labels.namespace $labels.job }} wait {{ $value | humanizeDuration }} or more for their first token
           description: The access log splits the time of each request into its phases.
           runbook: deploy/statefulset/README.md#slow-or-failing-requests
       - alert: PrefixdEngineFails
@@ -194,7 +195,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: The engine {{ $labels.engine }} in {{ $labels.namespace }} fails or refuses {{ $value | humanizePercentage }} of its requests
+          summary: The engine {{ $labels.engine }} in {{ or $labels.namespace $labels.job }} fails or refuses {{ $value | humanizePercentage }} of its requests
           description: Retries may hide this from clients, but other engines compute the prompts again.
           runbook: deploy/statefulset/README.md#slow-or-failing-requests
       - alert: PrefixdTokensComputedAgain
@@ -204,7 +205,7 @@ groups:
         for: 30m
         labels: { severity: warning }
         annotations:
-          summary: The engines in {{ $labels.namespace }} compute {{ $value | humanizePercentage }} of the prompt tokens again
+          summary: The engines in {{ or $labels.namespace $labels.job }} compute {{ $value | humanizePercentage }} of the prompt tokens again
           description: The label cause of prefixd_computed_tokens_total says why.
           runbook: deploy/statefulset/README.md#slow-or-failing-requests
       - alert: PrefixdRequestsWait
@@ -212,62 +213,62 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: Requests keep waiting for saturated engines in {{ $labels.namespace }}
+          summary: Requests keep waiting for saturated engines in {{ or $labels.namespace $labels.job }}
           description: prefixd_pool_needed_engines says how many engines each pool needs, and the overview names the scarce resource.
           runbook: deploy/statefulset/README.md#slow-or-failing-requests
-      - alert: PrefixdDiskFailed
-        expr: prefixd_storage_disk_condition{condition="failed"} > 0
-        labels: { severity: critical }
-        annotations:
-          summary: prefixd node {{ $labels.pod }} runs without its disk
-          description: It rejects writes, and routes by conversation and load until it is restarted with a working disk.
-          runbook: deploy/statefulset/README.md#disk-failed
-      - alert: PrefixdDataMovedAside
-        expr: max by (namespace, job, pod) (prefixd_findings{code="data_moved_aside"}) > 0
-        labels: { severity: warning }
-        annotations:
-          summary: prefixd node {{ $labels.pod }} moved damaged or outdated files aside
-          description: It started with an empty disk. Without peers, it has lost its policies and templates.
-          runbook: deploy/statefulset/README.md#disk-failed
   - name: prefixd-node
     rules:
       - alert: PrefixdNodeDown
-        expr: max by (namespace, job, pod) (up{job="prefixd-nodes"}) == 0
+        expr: max by (namespace, job, pod, instance) (up{job="prefixd-nodes"}) == 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: Prometheus can't reach prefixd node {{ $labels.pod }}
+          summary: Prometheus can't reach prefixd node {{ or $labels.pod $labels.instance }}
           description: The process is down or starting, or port 8080 is blocked.
           runbook: deploy/statefulset/README.md#node-down-or-not-ready
       - alert: PrefixdNodeNotReady
-        expr: max by (namespace, job, pod) (prefixd_ready) == 0
+        expr: max by (namespace, job, pod, instance) (prefixd_ready) == 0
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: prefixd node {{ $labels.pod }} is running but not ready
+          summary: prefixd node {{ or $labels.pod $labels.instance }} is running but not ready
           description: It gets no requests from clients. GET /readyz on the node returns the reason.
           runbook: deploy/statefulset/README.md#node-down-or-not-ready
       - alert: PrefixdSlowFsync
-        expr: histogram_quantile(0.99, sum by (namespace, job, pod, le) (rate(prefixd_storage_fsync_seconds_bucket[5m]))) > 0.1
+        expr: histogram_quantile(0.99, sum by (namespace, job, pod, instance, le) (rate(prefixd_storage_fsync_seconds_bucket[5m]))) > 0.1
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: fsync takes {{ $value | humanizeDuration }} (p99) on prefixd node {{ $labels.pod }}
+          summary: fsync takes {{ $value | humanizeDuration }} (p99) on prefixd node {{ or $labels.pod $labels.instance }}
           description: Every write waits for fsync on a quorum. A leader hands over if its own disk stalls.
           runbook: deploy/statefulset/README.md#slow-fsync
       - alert: PrefixdDiskStandsStill
         expr: prefixd_storage_log_write_pending_seconds > 10
         labels: { severity: warning }
         annotations:
-          summary: A log write on prefixd node {{ $labels.pod }} has been pending for {{ $value | humanizeDuration }}
+          summary: A log write on prefixd node {{ or $labels.pod $labels.instance }} has been pending for {{ $value | humanizeDuration }}
           description: The disk is stalled. The node can neither vote nor store entries. The others continue, but writes stop if another disk stalls.
           runbook: deploy/statefulset/README.md#slow-fsync
+      - alert: PrefixdDiskFailed
+        expr: prefixd_storage_disk_condition{condition="failed"} > 0
+        labels: { severity: critical }
+        annotations:
+          summary: prefixd node {{ or $labels.pod $labels.instance }} runs without its disk
+          description: It rejects writes, because its disk has failed or its files are damaged or outdated. Its status says what to do.
+          runbook: deploy/statefulset/README.md#disk-failed
+      - alert: PrefixdDataMovedAside
+        expr: max by (namespace, job, pod, instance) (prefixd_findings{code="data_moved_aside"}) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: prefixd node {{ or $labels.pod $labels.instance }} moved damaged or outdated files aside
+          description: It started with an empty disk. Without peers, it has lost its policies and templates.
+          runbook: deploy/statefulset/README.md#disk-failed
       - alert: PrefixdDiskShort
-        expr: sum by (namespace, job, pod) (prefixd_storage_disk_condition{condition!="ok",condition!="failed"}) > 0
+        expr: sum by (namespace, job, pod, instance) (prefixd_storage_disk_condition{condition!="ok",condition!="failed"}) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: 'prefixd node {{ $labels.pod }} rejects writes: disk space is below the reserve'
+          summary: 'prefixd node {{ or $labels.pod $labels.instance }} rejects writes: disk space is below the reserve'
           description: It still answers lookups and can't lead. With two such nodes of three, all writes stop. It resumes by itself when there is space.
           runbook: deploy/statefulset/README.md#disk-low
       - alert: PrefixdDiskLow
@@ -275,7 +276,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: prefixd node {{ $labels.pod }} has {{ $value | humanize1024 }}B of disk space left
+          summary: prefixd node {{ or $labels.pod $labels.instance }} has {{ $value | humanize1024 }}B of disk space left
           description: That is less than twice the reserve. Below the reserve it rejects writes.
           runbook: deploy/statefulset/README.md#disk-low
       - alert: PrefixdDiskFills
@@ -283,34 +284,34 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: The disk of prefixd node {{ $labels.pod }} will be full within a day
+          summary: The disk of prefixd node {{ or $labels.pod $labels.instance }} will be full within a day
           description: Projected from the last six hours. The log is purged after snapshots, so steady growth means a growing index or failing snapshots.
           runbook: deploy/statefulset/README.md#disk-low
       - alert: PrefixdSnapshotOld
-        expr: max by (namespace, job, pod) (prefixd_storage_log_growth_ratio) > 2
+        expr: max by (namespace, job, pod, instance) (prefixd_storage_log_growth_ratio) > 2
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: A snapshot of prefixd node {{ $labels.pod }} is overdue
+          summary: A snapshot of prefixd node {{ or $labels.pod $labels.instance }} is overdue
           description: The log has grown by {{ $value | humanize }} times as much as calls for one. It fills the disk, and a restart replays all of it.
           runbook: deploy/statefulset/README.md#disk-low
       - alert: PrefixdSnapshotSetAside
         expr: prefixd_storage_snapshots_set_aside_total > 0
         labels: { severity: warning }
         annotations:
-          summary: prefixd node {{ $labels.pod }} found a corrupted snapshot
+          summary: prefixd node {{ or $labels.pod $labels.instance }} found a corrupted snapshot
           description: A snapshot on its disk failed verification. The node recovered without loss from an older one, its log or a peer. Replace the disk.
           runbook: deploy/statefulset/README.md#disk-failed
       # Compares with the clock of Prometheus, because cluster time stays ahead after fast clocks were corrected.
       - alert: PrefixdClockSkew
         expr: >-
-          abs(max by (namespace, job, pod) (
+          abs(max by (namespace, job, pod, instance) (
           prefixd_cluster_timestamp_seconds + prefixd_clock_skew_seconds - timestamp(prefixd_clock_skew_seconds)
           )) > 5
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: The clock of prefixd node {{ $labels.pod }} is {{ $value | humanize }} seconds off that of Prometheus
+          summary: The clock of prefixd node {{ or $labels.pod $labels.instance }} is {{ $value | humanize }} seconds off that of Prometheus
           description: One wrong clock is harmless. If most clocks are ahead, entries expire early at the next election. A positive value means its clock is ahead.
           runbook: deploy/statefulset/README.md#clock-skew
       - alert: PrefixdCertificateExpires
@@ -318,21 +319,21 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: The {{ $labels.port }} certificate of prefixd node {{ $labels.pod }} expires in {{ $value | humanizeDuration }}
+          summary: The {{ $labels.port }} certificate of prefixd node {{ or $labels.pod $labels.instance }} expires in {{ $value | humanizeDuration }}
           description: It should have been renewed by now. After it expires new connections fail; between nodes this stops writes.
           runbook: deploy/statefulset/README.md#certificate-expires
       - alert: PrefixdCertificateEnds
         expr: prefixd_tls_certificate_expiry_timestamp_seconds - time() < 2 * 86400
         labels: { severity: critical }
         annotations:
-          summary: The {{ $labels.port }} certificate of prefixd node {{ $labels.pod }} expires in {{ $value | humanizeDuration }}
+          summary: The {{ $labels.port }} certificate of prefixd node {{ or $labels.pod $labels.instance }} expires in {{ $value | humanizeDuration }}
           description: After it expires new connections fail; between nodes this stops writes.
           runbook: deploy/statefulset/README.md#certificate-expires
       - alert: PrefixdReloadFailed
-        expr: max by (namespace, job, pod, code) (prefixd_findings{code=~"file_rejected|settings_rejected"}) > 0
+        expr: max by (namespace, job, pod, instance, code) (prefixd_findings{code=~"file_rejected|settings_rejected"}) > 0
         labels: { severity: warning }
         annotations:
-          summary: prefixd node {{ $labels.pod }} could not reload a file
+          summary: prefixd node {{ or $labels.pod $labels.instance }} could not reload a file
           description: It keeps using the old content. Usual causes are a key that doesn't match its certificate, an expired certificate or an invalid file; prefixd ctl status names the file and the reason.
           runbook: deploy/statefulset/README.md#certificate-expires
   - name: prefixd-backup
@@ -343,6 +344,6 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: The last successful backup of prefixd in {{ $labels.namespace }} is {{ $value | humanizeDuration }} old
+          summary: The last successful backup of prefixd in {{ or $labels.namespace $labels.job }} is {{ $value | humanizeDuration }} old
           description: Backups did not run, failed, or failed verification. Without kube-state-metrics this alert never fires.
           runbook: deploy/statefulset/README.md#backup-old

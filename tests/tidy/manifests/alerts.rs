@@ -31,7 +31,7 @@ const PROMQL_WORDS: [&str; 18] = [
     "unless",
 ];
 /// Labels of every target of a ServiceMonitor, and of histograms.
-const TARGET_LABELS: [&str; 4] = ["namespace", "pod", "job", "le"];
+const TARGET_LABELS: [&str; 5] = ["namespace", "pod", "job", "instance", "le"];
 /// Series that Prometheus adds for every target.
 const UP: &str = "up";
 /// Parts of metric names, and codes of findings; there must be an alert for each.

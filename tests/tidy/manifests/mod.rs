@@ -5,6 +5,7 @@
 mod alerts;
 mod chart;
 mod commands;
+mod finding_alerts;
 mod inference_cache;
 mod pods;
 mod schema;

@@ -152,7 +152,7 @@ pub(crate) fn computed_chain_tokens(blocks: usize, block_tokens: i32) -> i32 {
     i32::try_from(blocks).unwrap_or(i32::MAX).saturating_mul(block_tokens)
 }
 
-/// Hashes the full blocks of `tokens`. Without chain matching, only the last hash is used.
+/// Hashes the full blocks of `tokens`, as far as a lookup reads them. Without chain matching, only the last hash is used.
 /// Fails if there is no full block. Too many tokens are refused like a text that is too long to tokenize.
 fn resolve_tokens<'a, B>(
     tokens: &[u32],
@@ -166,12 +166,16 @@ fn resolve_tokens<'a, B>(
     }
     // A missing or zero size must not make a lookup panic.
     let block_size = block_size.unwrap_or(1).max(1);
+    let blocks = tokens.len() / block_size as usize;
+    if blocks > limits::MAX_CHAIN_BLOCKS && !rules.strategy.enable_chain_matching {
+        return Err(Gate::Untokenized);
+    }
     hash_buffer.clear();
     let hashes = fingerprint::prompt_chain(request.salt_root(), tokens, request.media, block_size as usize);
-    hash_buffer.extend(hashes.map(fingerprint::to_bytes));
+    hash_buffer.extend(hashes.take(limits::MAX_CHAIN_BLOCKS).map(fingerprint::to_bytes));
     let last = hash_buffer.last().ok_or(Gate::NoFullBlock)?;
     let block_tokens = i32::try_from(block_size).unwrap_or(i32::MAX);
-    let covered_tokens = computed_chain_tokens(hash_buffer.len(), block_tokens);
+    let covered_tokens = computed_chain_tokens(blocks, block_tokens);
     let keys = if rules.strategy.enable_chain_matching {
         LookupKeys::ComputedChain { hashes: hash_buffer, block_tokens }
     } else {
@@ -250,6 +254,20 @@ mod tests {
             };
             assert_eq!(outcome(&request, &rules), expected, "{request:?} {strategy:?}");
             assert_eq!(needs_prompt_tokens(&request, &rules), expected == "untokenized", "{request:?} {strategy:?}");
+        }
+    }
+
+    #[test]
+    fn hashes_no_more_blocks_than_a_lookup_reads() {
+        let token_ids = vec![7; limits::MAX_LOOKUP_TOKENS];
+        let request = LookupRequest::<&[u8]> { token_ids: &token_ids, ..LookupRequest::default() };
+        for (strategy, block_size, hashed_blocks) in
+            [(CHAINS_ON, 1, 65_536), (CHAINS_OFF, 16, 65_536), (CHAINS_OFF, 1, 0)]
+        {
+            let rules = LookupRules { strategy, ..LookupRules::of(None, &RankConfig::default()) };
+            let mut buffer = Vec::new();
+            assert_eq!(resolve(&request, &rules, Some(block_size), &mut buffer).is_ok(), hashed_blocks > 0);
+            assert_eq!(buffer.len(), hashed_blocks);
         }
     }
 }

@@ -5,6 +5,7 @@
 use crate::config::limits::MAX_TOKEN_IDS;
 use crate::grpc::GrpcContext;
 use prefixd_index::engine::EngineStatus;
+use prefixd_index::limits::MAX_CHAIN_BLOCKS;
 use prefixd_index::overrides::Action;
 use prefixd_index::{LookupRequest, LookupScratch, RankConfig, ReportedStats, View, fingerprint};
 use prefixd_net::BaseUrl;
@@ -200,7 +201,7 @@ fn fill_cached_tokens(candidates: &mut [Candidate], view: &View, request: &Looku
     for format in formats.into_iter().take(MAX_BLOCK_FORMATS) {
         let block_tokens = format.block_tokens;
         let chain = fingerprint::chain_from(root, &request.token_ids, block_tokens as usize);
-        let block_hashes: Vec<_> = chain.map(fingerprint::to_bytes).collect();
+        let block_hashes: Vec<_> = chain.take(MAX_CHAIN_BLOCKS).map(fingerprint::to_bytes).collect();
         let lookup = LookupRequest {
             tenant: &request.tenant_id,
             model: &request.model_id,

@@ -33,7 +33,7 @@ pub use changes::{Chain, Changes};
 pub use orphans::Orphan;
 
 use crate::completeness::Placement;
-use crate::decode::{Event, Medium, Removed, Stored};
+use crate::decode::{Attention, Event, Medium, Removed, Stored};
 use crate::drops::{DropCounts, DropReason};
 use block::{Block, CHANGED, FREE, INFERRED, LOST, NO_SLOT, NO_TIER, SYNTHETIC, Slot, UNHELD, UNOBSERVED};
 use guesses::Guesses;
@@ -54,6 +54,8 @@ const MIN_UNHELD_BLOCKS: usize = 4096;
 const HELD_PER_UNHELD_BLOCK: usize = 4;
 /// Minimum number of slots by which the map grows.
 const MIN_GROWTH_SLOTS: usize = 256;
+/// Maximum number of ancestors that are checked for each decoded block, on average.
+const ANCESTORS_PER_DECODED_BLOCK: u32 = 32;
 /// Largest size of a prefix in a report, without the name of its adapter.
 const PREFIX_BYTES: usize = 32;
 
@@ -368,6 +370,33 @@ impl BlockMap {
             self.mark_hybrid(self.blocks[slot as usize].adapter);
             slot = self.blocks[slot as usize].parent;
         }
+    }
+
+    /// Returns a block and all its ancestors to the GPU, because layers with full attention have extended the block.
+    ///
+    /// An engine can hold several copies of a block. If the event of one copy was missed, the eviction of another copy
+    /// looks like that of the last.
+    fn regain_ancestors(&mut self, mut slot: Slot) {
+        while let Some(block) = self.blocks.get(slot as usize) {
+            let parent = block.parent;
+            if block.gpu_copies == 0 && !block.has(INFERRED) {
+                self.change(slot, |block| block.add_copy(Medium::Gpu));
+            }
+            slot = parent;
+        }
+    }
+
+    /// True if an event is a reason for [`Self::regain_ancestors`]. Of the decoded blocks of a long prompt, only some
+    /// are.
+    fn should_regain_ancestors(&self, event: &Stored, parent: Slot) -> bool {
+        let Some(parent) = self.blocks.get(parent as usize) else { return false };
+        if event.medium != Medium::Gpu || event.attention != Attention::WholePrefix {
+            return false;
+        }
+        let may_be_decoded = event.hashes.len() == 1 && parent.children == 0 && parent.gpu_copies > 0;
+        let depth = parent.end_tokens / self.block_size.max(1);
+        let interval = depth.div_ceil(ANCESTORS_PER_DECODED_BLOCK).next_power_of_two();
+        !may_be_decoded || depth.is_multiple_of(interval)
     }
 
     fn remove(&mut self, event: &Removed) {

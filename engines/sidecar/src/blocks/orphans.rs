@@ -7,7 +7,7 @@
 use super::BlockMap;
 use super::block::{INFERRED, Slot, UNOBSERVED};
 use super::store::{Continuation, content_hash};
-use crate::decode::{Adapter, ExtraKey, Stored};
+use crate::decode::{Adapter, Stored};
 use hashbrown::{HashMap, HashSet};
 use prefixd_index::fingerprint;
 use prefixd_proto::engines::{MAX_ORPHAN_BLOCKS, MAX_ORPHANS};
@@ -17,8 +17,8 @@ use std::collections::BTreeMap;
 const MAX_EVENTS: usize = 4_096;
 /// Maximum memory of these events.
 const MAX_BYTES: usize = 16 << 20;
-/// Memory of a name in an event and in the table of names.
-const NAME_BYTES: usize = 32;
+/// Memory of a name in the table of names.
+const NAME_BYTES: usize = 24;
 /// How often the nodes are asked about an event. They may still be tokenizing its prompt the first time.
 const MAX_ATTEMPTS: u8 = 3;
 
@@ -172,19 +172,7 @@ impl Orphans {
 
 /// Estimated memory of an event that waits.
 fn event_bytes(event: &Stored) -> usize {
-    let mut bytes = 2 * size_of::<Stored>() + event.hashes.len() * NAME_BYTES;
-    bytes += size_of_val(event.tokens.as_slice()) + size_of_val(event.extra_keys.as_slice());
-    bytes += event.salt.as_ref().map_or(0, String::len);
-    if let Adapter::Named(name) = &event.adapter {
-        bytes += name.len();
-    }
-    for key in event.extra_keys.iter().flatten() {
-        bytes += size_of::<ExtraKey>();
-        if let ExtraKey::Text(text) | ExtraKey::Media { id: text, .. } = key {
-            bytes += text.len();
-        }
-    }
-    bytes
+    size_of::<Pending>() + event.bytes() + event.hashes.len() * NAME_BYTES
 }
 
 /// Content hashes of an event's blocks, as far as they can be computed.

@@ -71,6 +71,9 @@ impl BlockMap {
         let blocks_per_name = self.blocks_per_name(event).ok_or(drop_all(DropReason::OtherBlockSize))?;
         match self.continuation(event) {
             Ok(at) => {
+                if self.should_regain_ancestors(event, at.parent) {
+                    self.regain_ancestors(at.parent);
+                }
                 let is_test = event.medium == Medium::Gpu && self.should_test_guess(event, at.parent);
                 self.store_after(at, event, blocks_per_name)?;
                 if is_test {

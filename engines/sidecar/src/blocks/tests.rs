@@ -681,3 +681,24 @@ fn a_map_that_is_smaller_than_the_gpu_takes_new_blocks_and_recovers_forgotten_bl
     run.store_and_ask(&PROMPT, 4, &PROMPT);
     assert_eq!(run.tiers(&PROMPT), [1; 6]);
 }
+
+#[test]
+fn an_extension_returns_ancestors_whose_spare_copy_was_evicted() {
+    let prompt: Vec<u32> = (0..1_100 * BLOCK as u32).collect();
+    let prefill = vec![stored(&prompt, 1_000..1_002)];
+    let answer = (1_000..1_032).map(|block| stored(&prompt, block..block + 1)).collect();
+    let other_prompt = [&prompt[..999 * BLOCK], &[7; BLOCK]].concat();
+    let short_question = vec![stored(&other_prompt, 999..1_000)];
+    for (case, events) in [("prefill", prefill), ("answer", answer), ("short question", short_question)] {
+        let mut run = Run::default();
+        run.store(stored(&prompt, 0..1_000));
+        run.remove(&names(&prompt)[..10], Medium::Gpu, 0);
+        for event in events {
+            run.store(event);
+        }
+        assert_eq!(run.tiers(&prompt)[..1_000], [1; 1_000], "{case}");
+
+        run.remove(&names(&prompt), Medium::Gpu, 0);
+        assert_eq!(run.tiers(&prompt), [0; 1_100], "{case}: a block has gained a second copy");
+    }
+}

@@ -2,16 +2,18 @@
 //! and Dynamo's mock engine. It accepts each event as a map with names or as an array, whatever the
 //! version, and ignores unknown fields.
 
+mod deferred;
 mod fields;
 mod reader;
 
 pub use reader::Malformed;
 
 use crate::drops::{DropCounts, DropReason};
+use deferred::Deferred;
 use fields::{Fields, read_event};
 use reader::{ReadResult, Reader};
 
-/// Events of one message, in order.
+/// Events of one message, in the order in which they are to be applied.
 #[derive(Debug, Default, PartialEq)]
 pub struct Batch {
     /// The events that could be read.
@@ -54,6 +56,25 @@ pub struct Stored {
     pub group: u32,
     /// What the layers of the group need.
     pub attention: Attention,
+}
+
+impl Stored {
+    /// Estimated memory of the event.
+    pub(crate) fn bytes(&self) -> usize {
+        let mut bytes = size_of::<Self>() + size_of_val(self.hashes.as_slice());
+        bytes += size_of_val(self.tokens.as_slice()) + size_of_val(self.extra_keys.as_slice());
+        bytes += self.salt.as_ref().map_or(0, String::len);
+        if let Adapter::Named(name) = &self.adapter {
+            bytes += name.len();
+        }
+        for key in self.extra_keys.iter().flatten() {
+            bytes += size_of::<ExtraKey>();
+            if let ExtraKey::Text(text) | ExtraKey::Media { id: text, .. } = key {
+                bytes += text.len();
+            }
+        }
+        bytes
+    }
 }
 
 /// Blocks that were removed.
@@ -174,6 +195,7 @@ pub(crate) struct Decoder<'m> {
     events_left: usize,
     /// True once this message has had an [`Event::Cleared`].
     has_reset: bool,
+    deferred: Deferred,
 }
 
 impl<'m> Decoder<'m> {
@@ -184,16 +206,17 @@ impl<'m> Decoder<'m> {
         }
         reader.skip()?;
         let events_left = reader.array()?;
-        Ok(Self { reader, events_left, has_reset: false })
+        Ok(Self { reader, events_left, has_reset: false, deferred: Deferred::default() })
     }
 
     pub(crate) fn is_finished(&self) -> bool {
-        self.events_left == 0
+        self.events_left == 0 && self.deferred.is_empty()
     }
 
-    /// Adds the next event to a batch, if there is one.
+    /// Adds at most one event to a batch.
     pub(crate) fn read_next(&mut self, batch: &mut Batch) -> ReadResult<()> {
-        if self.is_finished() {
+        if self.events_left == 0 || self.deferred.is_due() {
+            batch.events.extend(self.deferred.pop());
             return Ok(());
         }
         self.events_left -= 1;
@@ -203,7 +226,7 @@ impl<'m> Decoder<'m> {
             Ok(Event::Stored(stored)) if self.has_reset && stored.medium == Medium::Host => {}
             Ok(event) => {
                 self.has_reset |= event == Event::Cleared;
-                batch.events.push(event);
+                batch.events.extend(self.deferred.offer(event));
             }
             Err(reason) => {
                 batch.drops.add(reason, 1);

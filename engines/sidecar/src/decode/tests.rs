@@ -70,7 +70,8 @@ fn vllm_maps_and_arrays_say_the_same() {
         ..Stored::default()
     };
     let removed = Removed { hashes: vec![11], ..Removed::default() };
-    let expected = [Event::Stored(prefix), Event::Stored(window), Event::Removed(removed), Event::Cleared];
+    // The window moves behind the events of the full attention, but not behind the reset.
+    let expected = [Event::Stored(prefix), Event::Removed(removed), Event::Stored(window), Event::Cleared];
     assert_eq!(events(VLLM_MAPS), expected);
     assert_eq!(events(VLLM_ARRAYS), expected);
     assert_eq!(events(SHORT), [Event::Cleared]);

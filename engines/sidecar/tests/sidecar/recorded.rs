@@ -203,3 +203,47 @@ fn the_mock_engine_holds_no_more_than_it_has_room_for() {
     assert_eq!(replica.map.drops().get(DropReason::UnknownParent), 0);
     assert!((1..=64).contains(&replica.index.0.len()), "{} blocks", replica.index.0.len());
 }
+
+/// Replays a hybrid model with a full cache, without the first message of `lossy_round`. Returns the found share of the
+/// cached blocks, and the share of the found blocks that aren't cached, from two rounds after the loss.
+fn recall_and_excess(name: &str, lossy_round: Option<u64>) -> (f64, f64) {
+    const BLOCK_TOKENS: usize = 2;
+    let mut map = BlockMap::default();
+    let mut index = Index::default();
+    let mut next_loss = lossy_round;
+    let (mut all_cached, mut all_found, mut correct) = (0, 0, 0);
+    for line in lines(name) {
+        let round = line["round"].as_u64().unwrap();
+        if let Some(payload) = line["payload"].as_str() {
+            if next_loss.take_if(|loss| *loss == round).is_some() {
+                map.lose_track();
+                continue;
+            }
+            for event in decode(&BASE64_STANDARD.decode(payload).unwrap()).unwrap().events {
+                map.apply(&event);
+            }
+            index.take_all(&mut map);
+        } else if lossy_round.is_none_or(|loss| round >= loss + 2) {
+            let tokens: Vec<u32> = serde_json::from_value(line["prompt_token_ids"].clone()).unwrap();
+            let is_held = |hash: &u64| index.0.contains_key(&(String::new(), *hash));
+            let held: Vec<u64> = fingerprint::chain(&tokens, BLOCK_TOKENS).take_while(is_held).collect();
+            let resume_point = held.iter().rposition(|hash| is_held(&fingerprint::resume_point(*hash)));
+            let found = resume_point.map_or(0, |position| position + 1);
+            let cached = line["cached_tokens"].as_u64().unwrap() as usize / BLOCK_TOKENS;
+            all_cached += cached;
+            all_found += found;
+            correct += found.min(cached);
+        }
+    }
+    (correct as f64 / all_cached as f64, (all_found - correct) as f64 / all_found as f64)
+}
+
+#[test]
+fn hybrid_models_with_full_caches_are_exact_and_recover_from_a_lost_message() {
+    for name in ["vllm-0.36-full-linear", "vllm-0.36-full-window"] {
+        for (lossy_round, max_excess) in [(None, 0.0), (Some(2), 0.02), (Some(4), 0.02)] {
+            let (recall, excess) = recall_and_excess(name, lossy_round);
+            assert!(recall >= 0.98 && excess <= max_excess, "{name}, loss in {lossy_round:?}: {recall}, {excess}");
+        }
+    }
+}

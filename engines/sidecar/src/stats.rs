@@ -7,6 +7,8 @@ use prefixd_proto::inferencecache::ReplicaStats;
 const KEPT_PER_SECOND: f64 = 0.98;
 /// Used fraction of the KV cache at which pressure begins.
 const KV_PRESSURE_THRESHOLD: f32 = 0.8;
+/// Highest pressure. With a pressure of 1, an engine's score would be 0, and lookups would omit its cache.
+const MAX_PRESSURE: f32 = 0.9;
 
 /// Computes the statistics of a replica from its metrics, which are read once a second.
 #[derive(Debug, Default)]
@@ -56,15 +58,15 @@ impl StatsTracker {
     }
 }
 
-/// Returns the load from 0 to 1. It is the fraction of requests that wait or, if that is larger, the used fraction of
-/// the KV cache above [`KV_PRESSURE_THRESHOLD`].
+/// Returns the load from 0 to [`MAX_PRESSURE`]. It is the fraction of requests that wait, counting the request that is
+/// looked up as running. If the used fraction of the KV cache above [`KV_PRESSURE_THRESHOLD`] is larger, it is that.
 fn pressure(metrics: &RankMetrics) -> f32 {
     let running = metrics.running.unwrap_or(0.0);
     let waiting = metrics.waiting.unwrap_or(0.0);
-    let queue = if waiting > 0.0 { waiting / (running + waiting) } else { 0.0 };
+    let queue = if waiting > 0.0 { waiting / (running + waiting + 1.0) } else { 0.0 };
     let usage = metrics.kv_usage.unwrap_or(0.0) as f32;
     let memory = (usage - KV_PRESSURE_THRESHOLD) / (1.0 - KV_PRESSURE_THRESHOLD);
-    (queue as f32).max(memory).clamp(0.0, 1.0)
+    (queue as f32).max(memory).clamp(0.0, MAX_PRESSURE)
 }
 
 #[cfg(test)]
@@ -117,7 +119,7 @@ sglang:page_size{model_name="m"} 16.0
         assert_eq!((stats.running_requests, stats.waiting_requests), (Some(3), Some(1)));
         assert_eq!((stats.t2_hit_tokens, stats.t2_query_tokens, stats.kv_capacity_tokens), (10, 40, Some(2080)));
         assert_eq!((stats.hit_rate, stats.kv_usage), (0.25, Some(0.9)));
-        // A quarter of the requests waits, and half of the last fifth of the cache is used.
+        // Half of the last fifth of the cache is used.
         assert!((stats.pressure - 0.5).abs() < 1e-6);
         assert_eq!(tracker.prefill_rate(), 750.0);
         // Later values count more.
@@ -138,5 +140,15 @@ sglang:page_size{model_name="m"} 16.0
         assert_eq!((stats.hit_rate, stats.pressure), (0.6, 0.0));
         assert_eq!((stats.t2_hit_tokens, stats.t2_query_tokens), (10, 40));
         assert_eq!(metrics.ranks[&0].block_tokens, 16);
+    }
+
+    #[test]
+    fn no_load_hides_the_cache_of_an_engine() {
+        for (waiting, kv_usage, expected) in [(1.0, 0.0, 0.5), (1e9, 0.0, 0.9), (0.0, 1.0, 0.9)] {
+            let mut metrics = RankMetrics::default();
+            metrics.waiting = Some(waiting);
+            metrics.kv_usage = Some(kv_usage);
+            assert_eq!(pressure(&metrics), expected);
+        }
     }
 }

@@ -16,9 +16,11 @@ import os
 import random
 import time
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import aiohttp
+import grpc
 from aiohttp import web
 
 from prefixd import AsyncClient, EngineChooser, InFlightRequest, Media, PrefixdError, ReplicaState
@@ -29,8 +31,10 @@ EXCLUSION_S = 5.0
 TOKENIZE_TIMEOUT = aiohttp.ClientTimeout(total=2)
 RESPONSE_TIMEOUT = aiohttp.ClientTimeout(sock_connect=2, sock_read=600)
 MAX_BODY_BYTES = 32 << 20
-# The fields of a request that /tokenize accepts.
-PROMPT_FIELDS = ("model", "prompt", "messages", "tools", "chat_template_kwargs")
+# SGLang has no /render, and vLLM refuses it without --enable-scale-out.
+NO_RENDER_STATUSES = (403, 404, 405, 501)
+# The fields that /tokenize doesn't get. Any other field may change the prompt.
+STREAMING_FIELDS = ("stream", "stream_options")
 ENGINE_ERRORS = (aiohttp.ClientError, asyncio.TimeoutError)
 
 
@@ -124,14 +128,14 @@ class Gateway:
         """Sends the unchanged body to the engine's /render path, which prepares it like the real request."""
         post = functools.partial(self.http.post, headers=headers(request), timeout=TOKENIZE_TIMEOUT)
         async with post(f"{url}{request.path}/render", data=await request.read()) as answer:
-            raise_for_engine_failure(answer)
-            if answer.status != 404:
+            if answer.status not in NO_RENDER_STATUSES:
+                raise_for_engine_failure(answer)
                 return rendered_prompt(await answer.json()) if answer.ok else Prompt()
 
         if not self.has_warned_of_render:
             self.has_warned_of_render = True
-            logging.warning("%s has no /render (--enable-scale-out): lookups miss reasoning and images", url)
-        fields = {name: body[name] for name in PROMPT_FIELDS if name in body}
+            logging.warning("%s has no /render (vLLM: --enable-scale-out): lookups can miss reasoning and images", url)
+        fields = {name: value for name, value in body.items() if name not in STREAMING_FIELDS}
         async with post(f"{url}/tokenize", json=fields) as answer:
             raise_for_engine_failure(answer)
             return Prompt((await answer.json())["tokens"]) if answer.ok else Prompt()
@@ -209,7 +213,13 @@ def error_response(status: int, message: str) -> web.Response:
 
 async def create_app(options: argparse.Namespace) -> web.Application:
     """Creates the clients and the routes."""
-    index = AsyncClient(options.server, tenant=options.tenant, lookup_timeout=options.lookup_timeout)
+    index = AsyncClient(
+        options.server,
+        tenant=options.tenant,
+        token=options.token_file.read_text().strip() if options.token_file else None,
+        credentials=grpc.ssl_channel_credentials(options.tls_ca.read_bytes()) if options.tls_ca else None,
+        lookup_timeout=options.lookup_timeout,
+    )
     # vLLM closes an idle connection after 5 s. A request on a closed connection would count as a failure.
     connector = aiohttp.TCPConnector(limit=0, keepalive_timeout=2)
     http = aiohttp.ClientSession(connector=connector, timeout=RESPONSE_TIMEOUT)
@@ -236,6 +246,10 @@ def main() -> None:
     parser.add_argument("--server", default=server, help="gRPC addresses of the nodes, separated by commas")
     parser.add_argument("--model", required=True, help="name under which the engines are reported")
     parser.add_argument("--tenant", default="default")
+    token_file = os.environ.get("PREFIXD_CLIENT_TOKEN_FILE")
+    parser.add_argument("--token-file", type=Path, default=token_file, help="file with a token for the tenant's lookups")
+    tls_ca = os.environ.get("PREFIXD_CLIENT_TLS_CA")
+    parser.add_argument("--tls-ca", type=Path, default=tls_ca, help="CA of the nodes (PEM file); enables TLS")
     parser.add_argument("--lookup-timeout", type=float, default=0.1, help="in seconds")
     parser.add_argument("--host", default="127.0.0.1")
     parser.add_argument("--port", type=int, default=8100)

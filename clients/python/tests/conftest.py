@@ -62,6 +62,16 @@ def is_ready(address: str) -> bool:
         return False
 
 
+def write_certificate(folder: Path) -> bytes:
+    """Writes the files `key` and `certificate`, and returns the certificate. It is its own CA."""
+    command = (
+        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout key -out certificate "
+        "-subj /CN=test -addext subjectAltName=DNS:nodes.invalid,IP:127.0.0.1"
+    )
+    subprocess.run(command.split(), cwd=folder, check=True, capture_output=True)
+    return (folder / "certificate").read_bytes()
+
+
 def wait_until(what: str, condition: Callable[[], object]) -> None:
     """Waits for a condition."""
     end = time.monotonic() + START_TIMEOUT_S

@@ -10,13 +10,16 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
 import aiohttp
+import grpc
 import pytest
 from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
 from prefixd import Client, ReplicaState
-from tests.conftest import BINARY, ROOT, Node, reserve_address, wait_until
+from tests.conftest import BINARY, ROOT, Node, reserve_address, wait_until, write_certificate
 
 MODEL = "simulated"
 EXCLUSION_S = 5.0
@@ -160,6 +163,38 @@ async def test_the_gateway_serves_without_the_index_and_avoids_a_failing_engine(
     await runner.cleanup()
     assert {answer.engine for answer in answers} == set(healthy)
     assert 1 <= len(failures) <= exclusions, failures
+
+
+@pytest.mark.parametrize("render_status", [403, 404])
+async def test_the_gateway_uses_a_secured_index_and_an_engine_without_render(
+    own_node: Callable[[], Node], start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, render_status: int
+) -> None:
+    certificate = write_certificate(tmp_path)
+    (tmp_path / "tokens").write_text("of-gateway lookup:default\nof-producer report:default\n")
+    (tmp_path / "token").write_text("of-gateway\n")
+    for setting, file in {"TLS_CERT": "certificate", "TLS_KEY": "key", "TENANT_TOKEN": "tokens"}.items():
+        monkeypatch.setenv(f"PREFIXD_{setting}_FILE", str(tmp_path / file))
+    node = own_node()
+    token_ids = list(range(128))
+    chat = {"model": MODEL, "messages": [], "reasoning_effort": "low"}
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        if request.path.endswith("/render"):
+            return web.Response(status=render_status)
+        return web.json_response({"tokens": token_ids if await request.json() == chat else []})
+
+    async with RawTestServer(answer) as engine, aiohttp.ClientSession() as http:
+        producer = Client(node.grpc, token="of-producer", credentials=grpc.ssl_channel_credentials(certificate))
+        reporter = producer.report_engine("engine", MODEL, block_tokens=16, address=f"http://127.0.0.1:{engine.port}")
+        with producer, reporter, reserve_address() as gateway:
+            reporter.add_tokens(token_ids)
+            reporter.flush()
+            flags = [f"--server={node.grpc}", f"--model={MODEL}", "--lookup-timeout=10", "--port", gateway.split(":")[1]]
+            flags += [f"--token-file={tmp_path / 'token'}", f"--tls-ca={tmp_path / 'certificate'}"]
+            start(sys.executable, ROOT / "examples/gateway.py", *flags)
+            await wait_for_engines(http, f"http://{gateway}", 1)
+            async with http.post(f"http://{gateway}/v1/chat/completions", json=chat | {"stream": True}) as response:
+                assert response.headers["x-matched-tokens"] == "128"
 
 
 def test_the_producer_reports_stored_and_evicted_blocks(node: Node, start: Start) -> None:

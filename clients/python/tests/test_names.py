@@ -1,7 +1,6 @@
 """Names with several addresses, and with addresses that change."""
 
 import queue
-import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -13,7 +12,7 @@ import pytest
 import prefixd
 from prefixd import _health, _nodes
 from prefixd._proto import inferencecache_pb2 as pb
-from tests.conftest import following, result
+from tests.conftest import following, result, write_certificate
 from tests.fake_node import FakeNode
 from tests.test_failover import Connect, Fake, named
 
@@ -103,12 +102,7 @@ async def test_a_removed_node_is_closed_after_its_stream(connect: Connect, fake_
 
 
 async def test_tls_verifies_the_name_and_not_the_address(connect: Connect, fake_node: Fake, resolve_to: Resolve, tmp_path: Path) -> None:
-    command = (
-        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout key -out certificate "
-        "-subj /CN=test -addext subjectAltName=DNS:nodes.invalid,IP:127.0.0.1"
-    )
-    subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True)  # noqa: ASYNC221
-    certificate = (tmp_path / "certificate").read_bytes()
+    certificate = write_certificate(tmp_path)
     identity = grpc.ssl_server_credentials([((tmp_path / "key").read_bytes(), certificate)])
     fake = fake_node(answer=named("secure"), credentials=identity)
     for name, timeout, reason in [(NAME, 10, "secure"), ("other.invalid:1", 0.3, "UNAVAILABLE")]:

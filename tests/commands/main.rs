@@ -12,6 +12,7 @@ mod many_cores;
 mod one_address;
 mod replicas;
 mod report;
+mod sidecar_check;
 mod sudo;
 mod telemetry;
 mod templates;

@@ -1,7 +1,7 @@
 //! Finds the tokens of a prompt that an engine has cached, by replaying its events. `prefixd doctor` uses the prompt to
-//! test a lookup without sending a request to the engine.
+//! test a lookup without sending a request to the engine. The events also show if an engine can't be indexed at all.
 
-use crate::decode::{self, Adapter, Event, Medium, Stored};
+use crate::decode::{self, Adapter, Attention, Event, Medium, Stored};
 use crate::subscription::replay_all;
 use std::collections::HashMap;
 use std::io;
@@ -26,21 +26,55 @@ struct Block {
 #[derive(Debug, Default)]
 struct Blocks(HashMap<u64, Block>);
 
-/// Returns the longest prompt that the engine holds according to the messages at its replay socket; empty if there is
-/// none.
+/// Why none of an engine's events can be indexed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unindexable {
+    /// No layer has full attention, and some have a sliding window.
+    #[error("the model has only sliding windows")]
+    SlidingWindows,
+    /// No layer has full attention or a sliding window.
+    #[error("the model has no layer with full attention")]
+    NoFullAttention,
+    /// No event can be decoded.
+    #[error("the events have an unknown format")]
+    UnknownFormat,
+}
+
+/// What the messages at an engine's replay socket show.
+#[derive(Debug)]
+pub struct Replayed {
+    /// The longest prompt that the engine holds; empty if there is none.
+    pub prompt: Vec<u32>,
+    /// Set if the engine has sent events, but no block that the index can use.
+    pub unindexable: Option<Unindexable>,
+}
+
+/// Reads all messages at an engine's replay socket.
 ///
 /// # Errors
 /// The socket can't be reached or doesn't answer.
-pub async fn cached_prompt(replay_address: &str) -> io::Result<Vec<u32>> {
+pub async fn replay(replay_address: &str) -> io::Result<Replayed> {
     let mut blocks = Blocks::default();
+    let mut has_full_attention = false;
+    let mut unindexable = None;
     replay_all(replay_address, |message| {
-        let events = decode::decode(message).map(|batch| batch.events).unwrap_or_default();
-        for event in &events {
+        let batch = decode::decode(message);
+        let has_unreadable_events = batch.as_ref().map_or(true, |batch| batch.drops.iter().next().is_some());
+        if has_unreadable_events {
+            unindexable.get_or_insert(Unindexable::UnknownFormat);
+        }
+        for event in &batch.unwrap_or_default().events {
             blocks.apply(event);
+            let Event::Stored(Stored { attention, medium: Medium::Gpu, .. }) = event else { continue };
+            match attention {
+                Attention::WholePrefix | Attention::Unspecified => has_full_attention = true,
+                Attention::Window(_) => unindexable = Some(Unindexable::SlidingWindows),
+                Attention::State | Attention::Other => _ = unindexable.get_or_insert(Unindexable::NoFullAttention),
+            }
         }
     })
     .await?;
-    Ok(blocks.longest_prompt())
+    Ok(Replayed { prompt: blocks.longest_prompt(), unindexable: unindexable.filter(|_| !has_full_attention) })
 }
 
 impl Blocks {

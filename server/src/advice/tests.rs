@@ -191,6 +191,20 @@ fn hits_are_missed_until_the_gateway_sends_the_tokens_of_the_engines() {
 }
 
 #[test]
+fn sliding_windows_are_a_likely_cause_if_an_engine_with_hits_reports_no_block() {
+    let mut fleet = Fleet::new(0.9);
+    let id = ReplicaId { model: "phi".into(), ..engine("c") };
+    let info = EngineInfo { block_tokens: 16, scheme: "vllm".into(), ..EngineInfo::default() };
+    let registration = Registration { number: 1, cluster_id: 1, id: id.clone(), is_new_cache: true, info };
+    fleet.apply(Command::RegisterEngine(Box::new(registration)));
+    for prompt in (0..REQUESTS).map(with_system_prompt) {
+        fleet.report(id.clone(), Vec::new());
+        fleet.look_up(LookupRequest { model: "phi", ..request(&prompt) });
+    }
+    assert_finding(&fleet.findings, "hits_missed", &["report no blocks", "--disable-sliding-window"]);
+}
+
+#[test]
 fn a_full_quota_is_named_as_the_likely_cause_of_misses() {
     let mut fleet = Fleet::new(0.9);
     assert!(!fleet.explain(&unique_prompt(0)).contains("quota"));

@@ -256,16 +256,27 @@ impl ModelSamples<'_> {
 /// Lists the likely causes of lookups that miss cached prompts, with the next step.
 fn likely_causes(samples: &[&Sample], is_quota_full: bool) -> String {
     let next_step = "pass such a lookup to `prefixd lookup --explain`";
-    let refusal = most_frequent(samples.iter().map(|sample| sample.gate.filter(|_| sample.last_hashes.is_empty())));
+    let refusal =
+        most_frequent(samples.iter().map(|sample| sample.gate.filter(|_| sample.last_hashes.is_empty()))).flatten();
+    let windows = "that the model has only sliding windows, and vLLM runs without --disable-sliding-window";
+    let lacks_entries = matches!(
+        refusal,
+        Some(Gate::EmptyIndex | Gate::UnknownTenant | Gate::UnknownModel | Gate::UnknownHashScheme | Gate::NoMatch)
+    );
     if is_quota_full {
         format!("the tenant has reached its quota, which is the likely cause: {QUOTA_FIX}")
-    } else if let Some(gate) = refusal.flatten() {
+    } else if lacks_entries {
+        format!(
+            "the producers report no blocks; the likely causes are that they receive no events, or {windows}: run \
+             `prefixd sidecar --check`"
+        )
+    } else if let Some(gate) = refusal {
         format!("the gate {} refuses most of these lookups: {next_step}", gate.as_str())
     } else {
         format!(
             "the likely causes are that the gateway uses another chat template, tokenizer, cache salt, adapter or \
-             block size than the engines, that its lookups lack the images, or that the producers lose events: \
-             {next_step}"
+             block size than the engines, that its lookups lack the images, that the producers lose events, or \
+             {windows}: {next_step}"
         )
     }
 }

@@ -6,7 +6,7 @@ use prefixd_kinds::description::{Description, EVENTS_PORT, Events, Sockets};
 use prefixd_net::http_client::HttpClient;
 use prefixd_net::{BaseUrl, error_chain};
 use prefixd_routing::engines::probe::Probe;
-use prefixd_sidecar::cached_prompt::cached_prompt;
+use prefixd_sidecar::cached_prompt::{self, Replayed, Unindexable};
 use prefixd_sidecar::discovery::discover;
 use prefixd_sidecar::subscription::probe_events;
 use prefixd_sidecar::{EngineSettings, WITHOUT_EVENTS};
@@ -36,7 +36,7 @@ pub(super) struct Fault {
 pub(super) enum Effect {
     /// No request can be routed by its cache.
     NoHits,
-    /// The engine sends no events.
+    /// The engine sends no events that can be indexed.
     NoEvents,
     /// The events can't be received on this machine.
     EventsUnreachable,
@@ -95,8 +95,17 @@ pub(super) async fn inspect(settings: &EngineSettings) -> Result<Inspection, Pro
             add(Effect::EventsUnreachable, &what, events_cure.clone());
             continue;
         }
-        match replay_prompt(sockets).await {
-            Ok(cached) if prompt.is_empty() => prompt = cached,
+        match replay(sockets).await {
+            Ok(Replayed { unindexable: Some(reason), .. }) => {
+                let cure = match reason {
+                    Unindexable::SlidingWindows => "Start vLLM with --disable-sliding-window.",
+                    Unindexable::NoFullAttention | Unindexable::UnknownFormat => {
+                        "See the supported engines and models in docs/index/run-a-sidecar.md."
+                    }
+                };
+                add(Effect::NoEvents, &format!("no block can be indexed, because {reason}"), cure.into());
+            }
+            Ok(replayed) if prompt.is_empty() => prompt = replayed.prompt,
             Ok(_) => {}
             Err(error) => {
                 let what = format!("{}, so a restarted sidecar doesn't know what is cached", error_chain(&*error));
@@ -120,10 +129,9 @@ async fn why_unreachable<'a>(engine: &'a Description, url: &BaseUrl, rank: u32) 
     }
 }
 
-/// Reads the tokens of a cached prompt from the replay socket. They are empty if the events contain no prompt.
-async fn replay_prompt(sockets: &Sockets) -> anyhow::Result<Vec<u32>> {
+async fn replay(sockets: &Sockets) -> anyhow::Result<Replayed> {
     let address = sockets.replay.as_ref().context("no replay socket")?;
-    cached_prompt(address).await.map_err(|error| anyhow!("no replay socket at {address} ({error})"))
+    cached_prompt::replay(address).await.map_err(|error| anyhow!("no replay socket at {address} ({error})"))
 }
 
 /// Listens on the events port for a moment. Returns true if an engine connects: ZeroMQ begins with the byte 255.

@@ -4,6 +4,7 @@ use super::engine_settings::{Inspection, inspect};
 use super::report::{Outcome, Problem, Report};
 use prefixd_client::{Client, Error};
 use prefixd_net::BaseUrl;
+use prefixd_proto::engine::FindAncestorsRequest;
 use prefixd_proto::inferencecache::{GetCacheStateRequest, RegisteredReplica};
 use prefixd_sidecar::EngineSettings;
 use prefixd_sidecar::blocks::reported_block_tokens;
@@ -62,8 +63,18 @@ async fn check_engine(settings: &EngineSettings, client: &Client) -> Vec<Check> 
 }
 
 async fn check_cluster(identity: &Identity, client: &Client) -> Result<Outcome, Problem> {
-    let request = GetCacheStateRequest { model_id: identity.model_id.clone(), tenant_id: identity.tenant_id.clone() };
-    let response = client.cache_state(request).await.map_err(|error| cluster_problem(&error))?;
+    let Identity { tenant_id, model_id, .. } = identity.clone();
+    // This call needs the right to report, but changes nothing.
+    let empty_search = FindAncestorsRequest { tenant_id: tenant_id.clone(), ..FindAncestorsRequest::default() };
+    let node = client.find_ancestors(empty_search).await.map_err(|error| cluster_problem(&error))?.endpoint;
+    let response = match client.cache_state(GetCacheStateRequest { model_id, tenant_id }).await {
+        Ok(response) => response,
+        Err(error) if is_unauthorized(&error) => {
+            let what = format!("{node} accepts the token; a comparison with other engines needs the right lookup:");
+            return Ok(Outcome::Ok(what));
+        }
+        Err(error) => return Err(cluster_problem(&error)),
+    };
     let others = response.message.registered_replicas;
     match conflict(&identity.replica, &others) {
         Some(conflict) => Err(conflict),
@@ -71,12 +82,19 @@ async fn check_cluster(identity: &Identity, client: &Client) -> Result<Outcome, 
     }
 }
 
+fn is_unauthorized(error: &Error) -> bool {
+    matches!(error.status().map(tonic::Status::code), Some(Code::Unauthenticated | Code::PermissionDenied))
+}
+
 fn cluster_problem(error: &Error) -> Problem {
-    let cure = match error.status().map(tonic::Status::code) {
-        Some(Code::Unauthenticated | Code::PermissionDenied) => "Pass a token of this tenant with --token-file.",
-        _ => "Pass the gRPC addresses of its nodes with --server.",
-    };
-    Problem::new(format!("no connection to the cluster: {error}"), cure)
+    if is_unauthorized(error) {
+        let cure = "Pass a token with the right report: for this tenant with --token-file.";
+        return Problem::new(format!("the cluster refuses reports: {error}"), cure);
+    }
+    Problem::new(
+        format!("no connection to the cluster: {error}"),
+        "Pass the gRPC addresses of its nodes with --server.",
+    )
 }
 
 /// Returns the contradiction between an engine and those that are registered.

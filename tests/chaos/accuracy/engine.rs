@@ -110,7 +110,7 @@ impl Sidecar {
         if delivery == Delivery::Lost {
             self.events.lose();
         } else {
-            self.events.send(|bytes| write_msgpack(bytes, event)).await;
+            self.events.send(1, |bytes| write_msgpack(bytes, event)).await;
         }
     }
 }

@@ -125,12 +125,12 @@ impl EventPublisher {
         messages.first + messages.payloads.len() as u64 - 1
     }
 
-    /// Sends an event that was written with `write`. Writing to memory can't fail.
-    pub async fn send(&mut self, write: impl FnOnce(&mut Vec<u8>) -> Option<()>) -> Option<()> {
+    /// Sends a message with this number of events, which `write` encodes. Writing to memory can't fail.
+    pub async fn send(&mut self, events: u32, write: impl FnOnce(&mut Vec<u8>) -> Option<()>) -> Option<()> {
         let mut payload = Vec::new();
         encode::write_array_len(&mut payload, 3).ok()?;
         encode::write_f64(&mut payload, rand::random()).ok()?;
-        encode::write_array_len(&mut payload, 1).ok()?;
+        encode::write_array_len(&mut payload, events).ok()?;
         write(&mut payload)?;
         encode::write_sint(&mut payload, 0).ok()?;
         let payload = Bytes::from(payload);
@@ -190,7 +190,7 @@ impl EventPublisher {
             }
             Some(())
         };
-        self.send(write).await;
+        self.send(1, write).await;
     }
 
     /// Announces that blocks are gone.
@@ -209,7 +209,7 @@ impl EventPublisher {
             }
             Some(())
         };
-        self.send(write).await;
+        self.send(1, write).await;
     }
 }
 

@@ -1,7 +1,8 @@
 //! A prefix cache like vLLM's, which evicts the least recently used prompts from their ends.
 //!
-//! A hybrid model has a second group of layers, with a sliding window. That group keeps only the windows at the end of
-//! a prompt and at the end of a shared prefix, and a hit needs a whole window.
+//! A hybrid model has a second group of layers, with a sliding window or a state. That group keeps its blocks only at
+//! the end of a prompt and at the end of a shared prefix, and a hit needs a whole window or a state. Without a hit, the
+//! blocks with full attention get a second copy.
 
 /// Blocks of the sliding window.
 pub(super) const WINDOW_BLOCKS: usize = 2;
@@ -11,6 +12,7 @@ pub(super) const WINDOW_BLOCKS: usize = 2;
 pub(super) enum Group {
     FullAttention = 0,
     SlidingWindow = 1,
+    State = 2,
 }
 
 #[derive(Copy, Clone, PartialEq)]
@@ -28,7 +30,11 @@ pub(super) struct Cache {
 impl Group {
     /// The blocks that the group needs to resume after a prefix.
     fn needed_blocks(self, prefix: &[u64]) -> impl Iterator<Item = Block> {
-        let count = if self == Self::SlidingWindow { WINDOW_BLOCKS } else { prefix.len() };
+        let count = match self {
+            Self::FullAttention => prefix.len(),
+            Self::SlidingWindow => WINDOW_BLOCKS,
+            Self::State => 1,
+        };
         prefix.iter().rev().take(count).map(move |&hash| Block { group: self, hash })
     }
 }

@@ -10,6 +10,7 @@ use prefixd_simulator::engine::events::EventPublisher;
 use prefixd_test_support::stub_engine::StubEngine;
 use rmp::encode;
 use serde_json::{Value, json};
+use std::ops::Range;
 use std::process::Stdio;
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
@@ -23,7 +24,9 @@ pub(super) enum Kind {
     /// A model with full attention, and a sidecar.
     Dense,
     /// A model with a sliding window, and a sidecar.
-    Hybrid,
+    Window,
+    /// A model with linear attention, and a sidecar.
+    Linear,
     /// A model with full attention, whose events are forwarded with the calls of the contract.
     Unregistered,
 }
@@ -106,11 +109,12 @@ impl Sidecar {
         Self { http, events, process: None }
     }
 
-    async fn send(&mut self, event: &Value, delivery: Delivery) {
+    async fn send(&mut self, events: &[Value], delivery: Delivery) {
         if delivery == Delivery::Lost {
             self.events.lose();
         } else {
-            self.events.send(1, |bytes| write_msgpack(bytes, event)).await;
+            let write = |bytes: &mut Vec<u8>| events.iter().try_for_each(|event| write_msgpack(bytes, event));
+            self.events.send(events.len() as u32, write).await;
         }
     }
 }
@@ -119,7 +123,8 @@ impl Engine {
     /// The sidecar isn't started yet.
     pub(super) async fn new(name: &'static str, kind: Kind, client: &Client) -> Self {
         let cache = match kind {
-            Kind::Hybrid => Cache::new(&[Group::FullAttention, Group::SlidingWindow]),
+            Kind::Window => Cache::new(&[Group::FullAttention, Group::SlidingWindow]),
+            Kind::Linear => Cache::new(&[Group::FullAttention, Group::State]),
             Kind::Dense | Kind::Unregistered => Cache::new(&[Group::FullAttention]),
         };
         let sidecar = if kind == Kind::Unregistered { None } else { Some(Sidecar::new().await) };
@@ -183,22 +188,35 @@ impl Engine {
         let stored = self.cache.store(&hashes);
         self.shrink_to(CACHE_BLOCKS).await;
         let Some(sidecar) = &mut self.sidecar else { return self.report(&hashes, hits).await };
-        for &group in self.cache.groups {
-            let mut event = json!({
+        let event = |group: Group, names: Vec<u64>, blocks: Range<usize>| {
+            let kind = match group {
+                Group::FullAttention => "full_attention",
+                Group::SlidingWindow => "sliding_window",
+                Group::State => "mamba",
+            };
+            json!({
                 "type": "BlockStored",
-                "block_hashes": names(&stored, group),
-                "parent_block_hash": hashes[..hits].last().copied().map(name),
-                "token_ids": prompt[hits * BLOCK_TOKENS..],
+                "block_hashes": names,
+                "parent_block_hash": hashes[..blocks.start].last().copied().map(name),
+                "token_ids": prompt[blocks.start * BLOCK_TOKENS..blocks.end * BLOCK_TOKENS],
                 "block_size": BLOCK_TOKENS,
                 "group_idx": group as u8,
-                "kv_cache_spec_kind": "full_attention",
-            });
-            if group == Group::SlidingWindow {
-                event["kv_cache_spec_kind"] = json!("sliding_window");
-                event["kv_cache_spec_sliding_window"] = json!(WINDOW_BLOCKS * BLOCK_TOKENS);
+                "kv_cache_spec_kind": kind,
+                "kv_cache_spec_sliding_window": (group == Group::SlidingWindow).then_some(WINDOW_BLOCKS * BLOCK_TOKENS),
+            })
+        };
+        // As in vLLM 0.36, the full attention comes last, and the final state has an event of its own.
+        let mut events = Vec::new();
+        for &group in self.cache.groups.iter().rev() {
+            let mut names = names(&stored, group);
+            if group == Group::State
+                && let Some(last) = names.pop()
+            {
+                events.push(event(group, vec![last], hashes.len() - 1..hashes.len()));
             }
-            sidecar.send(&event, self.delivery).await;
+            events.push(event(group, names, hits..hashes.len()));
         }
+        sidecar.send(&events, self.delivery).await;
     }
 
     async fn announce_evicted(&mut self, blocks: &[Block]) {
@@ -210,7 +228,7 @@ impl Engine {
             for &group in self.cache.groups {
                 let event =
                     json!({"type": "BlockRemoved", "block_hashes": names(blocks, group), "group_idx": group as u8});
-                sidecar.send(&event, self.delivery).await;
+                sidecar.send(&[event], self.delivery).await;
             }
         } else if self.delivery == Delivery::Lost {
             self.lost_evictions.extend(hashes);

@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const MIN_RECALL: f64 = 0.98;
 const MAX_EXCESS: f64 = 0.002;
 /// Turns between an accident and the measurement, and turns that are measured.
-const TURNS: usize = 45;
+const TURNS: usize = 55;
 /// Number of the latest conversations that can continue.
 const ACTIVE_CONVERSATIONS: usize = 30;
 /// Number of the latest conversations that are measured. Only a run with several rounds of accidents has more.
@@ -134,7 +134,8 @@ impl Fleet {
             Engine::new("e0", Kind::Dense, &gateway).await,
             Engine::new("e1", Kind::Dense, &gateway).await,
             Engine::new("e2", Kind::Unregistered, &gateway).await,
-            Engine::new("e3", Kind::Hybrid, &gateway).await,
+            Engine::new("e3", Kind::Window, &gateway).await,
+            Engine::new("e4", Kind::Linear, &gateway).await,
         ];
         let (_, rng) = seeded_rng();
         let mut fleet = Self {

@@ -21,9 +21,10 @@ HERE = Path(__file__).resolve().parent
 TARGET = HERE.parents[1] / "target"
 MODEL = "tiny"
 # With 16 bits, the composition of a batch can change a greedy answer.
-FLAGS = """--host 127.0.0.1 --dtype float32 --enforce-eager --gpu-memory-utilization 0.02 --kv-cache-memory-bytes 400000000
-    --block-size 32 --max-num-seqs 64 --max-model-len 32768 --max-num-batched-tokens 512 --enable-prefix-caching
-    --enable-prompt-tokens-details --enable-scale-out""".split()
+REQUIRED_FLAGS = """--host 127.0.0.1 --dtype float32 --enforce-eager --gpu-memory-utilization 0.02
+    --kv-cache-memory-bytes 400000000 --enable-prompt-tokens-details""".split()
+USUAL_FLAGS = """--block-size 32 --max-num-seqs 64 --max-model-len 32768 --max-num-batched-tokens 512
+    --enable-prefix-caching --enable-scale-out""".split()
 ENVIRONMENT = dict(
     # For /reset_prefix_cache and /server_info.
     VLLM_SERVER_DEV_MODE="1",
@@ -120,6 +121,7 @@ class Settings:
     flags: list = dataclasses.field(default_factory=list)
     environment: dict = dataclasses.field(default_factory=dict)
     has_events: bool = True
+    has_usual_flags: bool = True
     # Set to restart an engine at its address.
     port: int = None
 
@@ -153,7 +155,9 @@ def engines(folder, all_settings):
         for number, settings in enumerate(all_settings):
             port = settings.port or free_port()
             command = [sys.executable, HERE / "engine.py", "--model", folder / "model", "--served-model-name", MODEL]
-            command += ["--port", port, *FLAGS]
+            command += ["--port", port, *REQUIRED_FLAGS]
+            if settings.has_usual_flags:
+                command += USUAL_FLAGS
             if settings.has_events:
                 sockets = dict(endpoint=f"tcp://*:{free_port()}", replay_endpoint=f"tcp://127.0.0.1:{free_port()}")
                 command += ["--kv-events-config", json.dumps(dict(enable_kv_cache_events=True, **sockets))]

@@ -1,32 +1,48 @@
-"""Compares the lookups of examples/gateway.py with the `cached_tokens` of real vLLM, and prints a table.
+"""Compares the lookups of examples/gateway.py with the `cached_tokens` of real engines with full caches.
 
-The sidecar starts after the engine has cached the system prompt and one conversation, and can't replay these events.
-From each conversation's second turn through the gateway, lookups must predict 98% of the cached tokens. No lookup may
-predict more than the engine finds. Needs the Python client.
+A round is a burst of concurrent requests, some of which are aborted, and then single requests, which are measured. Each
+case has three phases: without an accident, after a new sidecar has started beside the warm engine, and after a lost
+message. No engine can replay its events. Prints a table, and fails outside the limits below. Needs the Python client.
 """
 
 import argparse
 import base64
+import concurrent.futures
 import contextlib
 import dataclasses
 import io
 import json
 import random
 import sys
+import threading
 import time
 import urllib.request
 
+import msgspec
+import zmq
 from PIL import Image
 
 import architectures
 import fleet
 import model
 
-CONVERSATIONS = 3
-TURNS = 4
-MIN_PREDICTED_SHARE = 0.98
+MIN_RECALL = 0.98
+# Without an accident, no lookup may be too high.
+MAX_EXCESS_AFTER_ACCIDENT = 0.02
+# The evicted blocks, as a multiple of the blocks in the cache.
+MIN_TURNOVERS = 3
+
+SYSTEM_PROMPTS = 2
+CONVERSATIONS = 12
+MAX_TURNS = 5
+# The first rounds of a phase fill the cache, or let the index recover.
+UNMEASURED_ROUNDS = 2
+MEASURED_ROUNDS = 4
+CONCURRENT_REQUESTS = 8
+ABORTED_REQUESTS = 2
+SINGLE_REQUESTS = 9
 # The time that a user takes to reply. The index has to catch up within it.
-REPLY_SECONDS = 2
+REPLY_SECONDS = 0.5
 rng = random.Random(1)
 
 
@@ -35,20 +51,58 @@ class Case:
     """A row of the table."""
 
     title: str
+    # A name of `architectures.CONFIGS`, or None for SGLang.
     architecture: str
+    cache_blocks: int
     has_reasoning: bool = False
     has_images: bool = False
-    question_tokens: int = 100
+    has_usual_flags: bool = True
+    system_words: int = 620
+    question_words: int = 100
 
 
 CASES = dict(
-    dense=Case("Dense model", "llama"),
-    window=Case("Sliding window", "gemma"),
-    # The blocks of this model have 160 tokens, and each turn must fill a block.
-    linear=Case("Linear attention", "qwen", question_tokens=400),
-    reasoning=Case("Reasoning chat with tools", "llama", has_reasoning=True),
-    images=Case("Chat with images", "llava", has_images=True),
+    dense=Case("Dense model", "llama", 160),
+    defaults=Case("Dense model, default flags", "llama", 40, has_usual_flags=False),
+    reasoning=Case("Reasoning chat with tools", "llama", 200, has_reasoning=True),
+    images=Case("Chat with images", "llava", 200, has_images=True),
+    window=Case("Sliding window", "gemma", 500, system_words=1500),
+    # The blocks of this model have 160 tokens.
+    linear=Case("Linear attention", "qwen", 100, question_words=250),
+    # This model has several tokens for each word.
+    sglang=Case("SGLang, dense model", None, 320, system_words=150, question_words=25),
 )
+
+
+class Relay:
+    """Passes an engine's messages on, and counts their blocks. It can lose one message."""
+
+    def __init__(self):
+        self.engine_port = fleet.free_port()
+        self.address = f"tcp://127.0.0.1:{fleet.free_port()}"
+        self.loses_next = False
+        self.blocks = dict(BlockStored=0, BlockRemoved=0)
+        threading.Thread(target=self.run, daemon=True).start()
+
+    def run(self):
+        source = zmq.Context.instance().socket(zmq.SUB)
+        source.subscribe(b"")
+        source.connect(f"tcp://127.0.0.1:{self.engine_port}")
+        sink = zmq.Context.instance().socket(zmq.PUB)
+        sink.bind(self.address)
+        while True:
+            frames = source.recv_multipart()
+            for event in msgspec.msgpack.decode(frames[-1])[1]:
+                if event["type"] in self.blocks:
+                    self.blocks[event["type"]] += len(event["block_hashes"])
+            if self.loses_next:
+                self.loses_next = False
+            else:
+                sink.send_multipart(frames)
+
+    def turnovers(self):
+        evicted = self.blocks["BlockRemoved"]
+        return evicted / (self.blocks["BlockStored"] - evicted)
 
 
 def random_image():
@@ -58,31 +112,92 @@ def random_image():
     return dict(type="image_url", image_url=dict(url=url))
 
 
-def take_turn(url, case, messages):
-    """Extends a conversation. Returns the tokens that the gateway has predicted, and the engine's cached tokens."""
-    question = [dict(type="text", text=model.text(rng, case.question_tokens))]
-    if case.has_images:
-        question.append(random_image())
-    messages.append(dict(role="user", content=question))
-    body = dict(model=fleet.MODEL, messages=messages, max_tokens=1)
-    answer = dict(role="assistant", content=model.text(rng, 20))
-    if case.has_reasoning:
-        tool = dict(type="function", function=dict(name="search", description="w7 w8 w9"))
-        body |= dict(reasoning_effort="low", tools=[tool])
-        answer["reasoning_content"] = model.text(rng, 100)
+class Users:
+    """Conversations through a gateway."""
 
-    headers = {"content-type": "application/json"}
-    request = urllib.request.Request(url + "/v1/chat/completions", json.dumps(body).encode(), headers)
-    with fleet.OPENER.open(request, timeout=120) as response:
-        predicted = int(response.headers.get("x-matched-tokens", 0))
-        details = json.load(response)["usage"]["prompt_tokens_details"] or {}
-    messages.append(answer)
-    return predicted, details.get("cached_tokens", 0)
+    def __init__(self, url, case):
+        self.url = url
+        self.case = case
+        self.conversations = []
+
+    def change_system_prompts(self):
+        """Starts new conversations. A hybrid model computes a new system prompt twice, and keeps both copies."""
+        prompts = [dict(role="system", content=model.text(rng, self.case.system_words)) for _ in range(SYSTEM_PROMPTS)]
+        self.conversations = [[prompts[number % SYSTEM_PROMPTS]] for number in range(CONVERSATIONS)]
+        for messages in self.conversations[: 2 * SYSTEM_PROMPTS]:
+            self.send(self.next_turn(messages, max_tokens=1))
+        time.sleep(REPLY_SECONDS)
+
+    def next_turn(self, messages, **fields):
+        """Extends a conversation, or starts it again. Returns the body of the request."""
+        if len(messages) > 2 * MAX_TURNS:
+            del messages[1:]
+        words = rng.randint(self.case.question_words // 2, self.case.question_words * 2)
+        question = model.text(rng, words)
+        if self.case.has_images:
+            question = [dict(type="text", text=question), random_image()]
+        messages.append(dict(role="user", content=question))
+        body = dict(fields, model=fleet.MODEL, messages=list(messages), ignore_eos=True)
+        answer = dict(role="assistant", content=model.text(rng, words // 5))
+        if self.case.has_reasoning:
+            tool = dict(type="function", function=dict(name="search", description="w7 w8 w9"))
+            body |= dict(reasoning_effort="low", tools=[tool])
+            answer["reasoning_content"] = model.text(rng, 100)
+        messages.append(answer)
+        return body
+
+    def send(self, body):
+        """Returns the predicted and the cached tokens. A stream is aborted after its first line."""
+        headers = {"content-type": "application/json"}
+        request = urllib.request.Request(self.url + "/v1/chat/completions", json.dumps(body).encode(), headers)
+        with fleet.OPENER.open(request, timeout=120) as response:
+            if body.get("stream"):
+                response.readline()
+                return None
+            details = json.load(response)["usage"]["prompt_tokens_details"] or {}
+            return int(response.headers["x-matched-tokens"]), details.get("cached_tokens", 0)
+
+    def play_round(self):
+        """Returns the results of the single requests."""
+        active = rng.sample(self.conversations, CONCURRENT_REQUESTS)
+        burst = [self.next_turn(messages, max_tokens=200, stream=True) for messages in active[:ABORTED_REQUESTS]]
+        burst += [self.next_turn(messages, max_tokens=rng.randint(1, 40)) for messages in active[ABORTED_REQUESTS:]]
+        with concurrent.futures.ThreadPoolExecutor(len(burst)) as pool:
+            list(pool.map(self.send, burst))
+        results = []
+        for messages in rng.choices(self.conversations, k=SINGLE_REQUESTS):
+            time.sleep(REPLY_SECONDS)
+            results.append(self.send(self.next_turn(messages, max_tokens=1)))
+        return results
+
+    def play_phase(self):
+        for _ in range(UNMEASURED_ROUNDS):
+            self.play_round()
+        return [result for _ in range(MEASURED_ROUNDS) for result in self.play_round()]
 
 
-@contextlib.contextmanager
-def gateway(folder, binary, engine):
-    """Starts a node without the router, a sidecar and the gateway. Yields the gateway's URL."""
+def start_engine(stack, folder, case, events_port):
+    endpoint = f"tcp://*:{events_port}"
+    if case.architecture:
+        flags = architectures.write(folder / "architecture", case.architecture)
+        flags += ["--num-gpu-blocks-override", case.cache_blocks]
+        flags += ["--kv-events-config", json.dumps(dict(enable_kv_cache_events=True, endpoint=endpoint))]
+        environment = dict(VLLM_SERVER_DEV_MODE="0")
+        settings = fleet.Settings(flags, environment, has_events=False, has_usual_flags=case.has_usual_flags)
+        return stack.enter_context(fleet.engines(folder, [settings]))[0]
+
+    port = fleet.free_port()
+    command = [fleet.TARGET.parent / "tests/engines/start.sh", "sglang", port, folder / "sglang"]
+    command += ["--served-model-name", fleet.MODEL, "--skip-server-warmup", "--enable-metrics", "--enable-cache-report"]
+    command += ["--page-size", 16, "--max-total-tokens", 16 * case.cache_blocks]
+    command += ["--kv-events-config", json.dumps(dict(publisher="zmq", endpoint=endpoint))]
+    engine = fleet.Engine(f"http://127.0.0.1:{port}", stack.enter_context(fleet.process(folder / "engine.log", command)))
+    fleet.wait_until(engine.url, engine.is_healthy, engine.process)
+    return engine
+
+
+def play(folder, binary, case, relay):
+    """Runs an engine, a node without the router, a sidecar and the gateway. Returns the results of each phase."""
     addresses = {name: f"127.0.0.1:{fleet.free_port()}" for name in ("grpc", "http", "internal", "node")}
     listeners = [f"--{name}-addr={address}" for name, address in addresses.items()]
     server = f"--server={addresses['grpc']}"
@@ -90,37 +205,53 @@ def gateway(folder, binary, engine):
     script = fleet.TARGET.parent / "examples/gateway.py"
     commands = dict(
         node=[binary, "serve", "--data-dir", folder / "data", *listeners],
-        sidecar=[binary, "sidecar", server, "--engine", engine.url, f"--http=127.0.0.1:{fleet.free_port()}"],
         gateway=[sys.executable, script, server, "--model", fleet.MODEL, "--port", port, "--lookup-timeout=5"],
     )
+    users = Users(f"http://127.0.0.1:{port}", case)
+
+    @contextlib.contextmanager
+    def sidecar(name, engine):
+        http = f"127.0.0.1:{fleet.free_port()}"
+        command = [binary, "sidecar", server, "--engine", engine.url, "--events", relay.address, "--http", http]
+        with fleet.process(folder / f"{name}.log", [*command, "--state-dir", folder / name]) as child:
+            fleet.wait_until(name, lambda: fleet.call(f"http://{http}/healthz")[0] == 200, child)
+            fleet.wait_until("the gateway", lambda: fleet.call(users.url + "/health")[0] == 200, seconds=60)
+            yield
+
     with contextlib.ExitStack() as stack:
+        engine = start_engine(stack, folder, case, relay.engine_port)
         for name, command in commands.items():
             stack.enter_context(fleet.process(folder / f"{name}.log", command))
-        url = f"http://127.0.0.1:{port}"
-        fleet.wait_until("the gateway", lambda: fleet.call(url + "/health")[0] == 200, seconds=60)
-        yield url
+        with sidecar("first-sidecar", engine):
+            users.change_system_prompts()
+            complete = users.play_phase()
+            users.change_system_prompts()
+        with sidecar("second-sidecar", engine):
+            after_warm_start = users.play_phase()
+            users.change_system_prompts()
+            relay.loses_next = True
+            return complete, after_warm_start, users.play_phase()
 
 
-def measure(folder, binary, engine, case):
+def measure(folder, binary, case):
     """Prints the row of a case, and returns whether it has passed."""
     folder.mkdir()
-    system = dict(role="system", content=model.text(rng, 620))
-    conversations = [[system] for _ in range(CONVERSATIONS)]
-    take_turn(engine.url, case, [system])
-    take_turn(engine.url, case, conversations[0])
-    turns = []
-    with gateway(folder, binary, engine) as url:
-        for _ in range(TURNS):
-            time.sleep(REPLY_SECONDS)
-            turns += [take_turn(url, case, messages) for messages in conversations]
-    (folder / "turns.json").write_text(json.dumps(turns))
+    rng.seed(1)
+    relay = Relay()
+    phases = play(folder, binary, case, relay)
+    (folder / "phases.json").write_text(json.dumps(phases))
 
-    later_turns = turns[CONVERSATIONS:]
-    all_predicted = sum(predicted for predicted, _ in later_turns)
-    all_cached = sum(cached for _, cached in later_turns)
-    too_high = sum(predicted > cached for predicted, cached in turns)
-    print(f"| {case.title} | {all_cached:,} | {all_predicted:,} | {too_high} of {len(turns)} |", flush=True)
-    return all_cached > 0 and all_predicted >= MIN_PREDICTED_SHARE * all_cached and too_high == 0
+    cells = [case.title, f"{relay.turnovers():.0f}"]
+    has_passed = relay.turnovers() >= MIN_TURNOVERS
+    for results, max_excess in zip(phases, [0, MAX_EXCESS_AFTER_ACCIDENT, MAX_EXCESS_AFTER_ACCIDENT]):
+        correct = sum(min(predicted, cached) for predicted, cached in results)
+        all_predicted = sum(predicted for predicted, _ in results)
+        recall = correct / max(1, sum(cached for _, cached in results))
+        excess = (all_predicted - correct) / max(1, all_predicted)
+        cells.append(f"{recall:.1%} / {excess:.1%}")
+        has_passed &= recall >= MIN_RECALL and excess <= max_excess
+    print(f"| {' | '.join(cells)} |", flush=True)
+    return has_passed
 
 
 def main():
@@ -129,19 +260,8 @@ def main():
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     options = parser.parse_args()
     folder = fleet.new_folder()
-    print("| Case | Cached tokens | Predicted tokens | Lookups that were too high |\n|---|---|---|---|")
-    failed = []
-    for architecture in architectures.CONFIGS:
-        names = [name for name in options.cases if CASES[name].architecture == architecture]
-        if not names:
-            continue
-        flags = architectures.write(folder / architecture, architecture)
-        without_replay = dict(enable_kv_cache_events=True, endpoint=f"tcp://*:{fleet.free_port()}")
-        flags += ["--kv-events-config", json.dumps(without_replay)]
-        with fleet.engines(folder / architecture, [fleet.Settings(flags, has_events=False)]) as [engine]:
-            for name in names:
-                if not measure(folder / name, options.prefixd, engine, CASES[name]):
-                    failed.append(name)
+    print("| Case | Cache turnovers | No accident | After a warm start | After a lost message |\n|---|---|---|---|---|")
+    failed = [name for name in options.cases if not measure(folder / name, options.prefixd, CASES[name])]
     if failed:
         sys.exit(f"failed: {', '.join(failed)}")
 

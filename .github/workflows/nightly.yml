@@ -35,6 +35,7 @@ jobs:
           - gateway
           - offloading
           - sglang
+          - llamacpp
           - ollama
           - loom
           - miri

@@ -136,6 +136,8 @@ class Gateway:
             self.has_warned_of_render = True
             logging.warning("%s has no /render (vLLM: --enable-scale-out): lookups can miss reasoning and images", url)
         fields = {name: value for name, value in body.items() if name not in STREAMING_FIELDS}
+        if isinstance(batch := body.get("prompt"), list) and batch:
+            fields["prompt"] = batch[0]
         async with post(f"{url}/tokenize", json=fields) as answer:
             raise_for_engine_failure(answer)
             return Prompt((await answer.json())["tokens"]) if answer.ok else Prompt()

@@ -7,7 +7,7 @@ use prefixd_test_support::certs::TestFiles;
 use prefixd_test_support::stub_engine::StubEngine;
 use serde_json::json;
 
-async fn store_with_attention(events: &mut EventPublisher, kind: &str) {
+async fn store_without_tokens(events: &mut EventPublisher, kind: &str) {
     let write = |event: &mut Vec<u8>| {
         rmp::encode::write_map_len(event, 3).ok()?;
         for text in ["type", "BlockStored", "kv_cache_spec_kind", kind, "block_hashes"] {
@@ -40,11 +40,13 @@ async fn the_check_needs_the_right_to_report_and_a_layer_with_full_attention() {
         prefixd(&line.split(' ').collect::<Vec<_>>()).await
     };
 
-    store_with_attention(&mut events, "sliding_window").await;
-    let output = check("producer").await;
-    assert!(!output.succeeded && output.text().contains("--disable-sliding-window"), "{}", output.text());
+    for (kind, expected) in [("full_attention", "unknown format"), ("sliding_window", "--disable-sliding-window")] {
+        store_without_tokens(&mut events, kind).await;
+        let output = check("producer").await;
+        assert!(!output.succeeded && output.text().contains(expected), "{}", output.text());
+    }
 
-    store_with_attention(&mut events, "full_attention").await;
+    events.store(None, &[1], &[7; 16]).await;
     let output = check("producer").await;
     assert!(output.succeeded, "{}", output.text());
     let output = check("gateway").await;

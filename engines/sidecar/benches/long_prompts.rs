@@ -27,6 +27,8 @@ fn stored(prompt: u32, blocks: Range<u32>) -> Event {
 /// Extends all prompts in turns, and returns the nanoseconds for each block.
 fn measure(blocks_per_event: u32) -> u128 {
     let mut map = BlockMap::default();
+    // Only after missed events does the map check the ancestors of a block.
+    map.lose_track();
     for prompt in 0..PROMPTS {
         map.apply(&stored(prompt, 0..PROMPT_BLOCKS));
     }

@@ -2,6 +2,7 @@
 //! test a lookup without sending a request to the engine. The events also show if an engine can't be indexed at all.
 
 use crate::decode::{self, Adapter, Attention, Event, Medium, Stored};
+use crate::drops::DropReason;
 use crate::subscription::replay_all;
 use std::collections::HashMap;
 use std::io;
@@ -35,7 +36,7 @@ pub enum Unindexable {
     /// No layer has full attention or a sliding window.
     #[error("the model has no layer with full attention")]
     NoFullAttention,
-    /// No event can be decoded.
+    /// The events can't be decoded, lack their tokens, or name an unknown storage.
     #[error("the events have an unknown format")]
     UnknownFormat,
 }
@@ -55,26 +56,39 @@ pub struct Replayed {
 /// The socket can't be reached or doesn't answer.
 pub async fn replay(replay_address: &str) -> io::Result<Replayed> {
     let mut blocks = Blocks::default();
-    let mut has_full_attention = false;
+    let mut has_indexable_block = false;
     let mut unindexable = None;
     replay_all(replay_address, |message| {
         let batch = decode::decode(message);
-        let has_unreadable_events = batch.as_ref().map_or(true, |batch| batch.drops.iter().next().is_some());
-        if has_unreadable_events {
+        let is_unreadable = batch.as_ref().map_or(true, |batch| {
+            // An event of a new type says nothing about the others.
+            batch.drops.iter().any(|(reason, _)| reason != DropReason::UnknownEvent)
+        });
+        if is_unreadable {
             unindexable.get_or_insert(Unindexable::UnknownFormat);
         }
         for event in &batch.unwrap_or_default().events {
             blocks.apply(event);
-            let Event::Stored(Stored { attention, medium: Medium::Gpu, .. }) = event else { continue };
-            match attention {
-                Attention::WholePrefix | Attention::Unspecified => has_full_attention = true,
-                Attention::Window(_) => unindexable = Some(Unindexable::SlidingWindows),
-                Attention::State | Attention::Other => _ = unindexable.get_or_insert(Unindexable::NoFullAttention),
+            let Event::Stored(stored) = event else { continue };
+            match check_indexable(stored) {
+                Ok(()) => has_indexable_block = true,
+                // A copy in another tier has no tokens, so the attention is the better explanation.
+                Err(Unindexable::UnknownFormat) if unindexable.is_some() => {}
+                Err(reason) => unindexable = Some(reason),
             }
         }
     })
     .await?;
-    Ok(Replayed { prompt: blocks.longest_prompt(), unindexable: unindexable.filter(|_| !has_full_attention) })
+    Ok(Replayed { prompt: blocks.longest_prompt(), unindexable: unindexable.filter(|_| !has_indexable_block) })
+}
+
+fn check_indexable(stored: &Stored) -> Result<(), Unindexable> {
+    match stored.attention {
+        Attention::Window(_) => Err(Unindexable::SlidingWindows),
+        Attention::State | Attention::Other => Err(Unindexable::NoFullAttention),
+        _ if stored.medium == Medium::Unknown || !stored.has_all_tokens() => Err(Unindexable::UnknownFormat),
+        Attention::WholePrefix | Attention::Unspecified => Ok(()),
+    }
 }
 
 impl Blocks {
@@ -96,8 +110,7 @@ impl Blocks {
         let Stored { hashes, parent, tokens, block_size, adapter, salt, extra_keys, medium, group, .. } = stored;
         let size = *block_size as usize;
         let is_plain = *adapter == Adapter::Base && salt.is_none() && extra_keys.iter().all(Vec::is_empty);
-        let has_all_tokens = size > 0 && tokens.len() == size * hashes.len();
-        if !is_plain || !has_all_tokens || *medium != Medium::Gpu || *group != 0 {
+        if !is_plain || !stored.has_all_tokens() || *medium != Medium::Gpu || *group != 0 {
             return;
         }
         let mut parent = *parent;

@@ -21,7 +21,7 @@ const NO_RESUME_POINT_END: &str = "no_resume_point";
 /// The fix for gaps in the entries of an engine that has registered with the index.
 pub(crate) const REGISTERED_GAP_FIX: &str = "check that the index and the tenant's quota aren't full, and that the \
     producer reports whole prompts; a sidecar that started beside a warm engine lacks the engine's offloaded blocks, \
-    so reset the engine's cache including its host memory, or restart the engine";
+    so restart the engine, or reset its cache as docs/index/run-a-sidecar.md describes";
 /// The fix for gaps in the entries of other replicas.
 pub(crate) const UNREGISTERED_GAP_FIX: &str =
     "start the nodes with --match-rule deepest-block, or let the producer report its blocks again within the TTL";

@@ -55,6 +55,7 @@ impl BlockMap {
             return;
         }
         self.stored_since_sweep = 0;
+        self.may_lack_copies = true;
         self.pages.forget_cold();
         self.forget_unknown_sparse_blocks();
         let held = self.held;

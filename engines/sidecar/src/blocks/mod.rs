@@ -54,8 +54,8 @@ const MIN_UNHELD_BLOCKS: usize = 4096;
 const HELD_PER_UNHELD_BLOCK: usize = 4;
 /// Minimum number of slots by which the map grows.
 const MIN_GROWTH_SLOTS: usize = 256;
-/// Maximum number of ancestors that are checked for each decoded block, on average.
-const ANCESTORS_PER_DECODED_BLOCK: u32 = 32;
+/// Maximum number of ancestors that are checked for each decoded token, on average.
+const ANCESTORS_PER_DECODED_TOKEN: u32 = 2;
 /// Largest size of a prefix in a report, without the name of its adapter.
 const PREFIX_BYTES: usize = 32;
 
@@ -109,6 +109,9 @@ pub struct BlockMap {
     unheld: VecDeque<Slot>,
     /// Number of blocks with the flag [`LOST`].
     lost: usize,
+    /// True if events may have been missed since the engine's start, so that a block may have uncounted copies.
+    #[serde(skip)]
+    may_lack_copies: bool,
     /// Number of the current period, which wraps around.
     period: u8,
     #[serde(skip)]
@@ -156,6 +159,7 @@ impl BlockMap {
         self.held = self.twins.count_held(blocks);
         self.synthetic = blocks.iter().filter(|block| block.has(SYNTHETIC) && block.is_held()).count();
         self.guesses = Guesses::restore(blocks);
+        self.may_lack_copies = true;
         self
     }
 
@@ -261,12 +265,14 @@ impl BlockMap {
     /// Forgets all blocks and counts them as dropped, because the engine has exceeded a limit.
     pub fn release(&mut self) {
         self.drops.add(DropReason::OverLimit, self.held);
+        self.may_lack_copies = true;
         self.clear();
     }
 
     /// Forgets everything, because the engine was restarted, perhaps with other settings.
     pub fn restart(&mut self) {
         self.clear();
+        self.may_lack_copies = false;
         self.group = None;
         self.hybrid = Hybrid::default();
         self.block_size = 0;
@@ -300,6 +306,7 @@ impl BlockMap {
     /// Withdraws all blocks from the index, because events were missed that may have been removals. The blocks stay in
     /// the map as lost: a later event that continues one proves that it and its ancestors are still held.
     pub fn lose_track(&mut self) {
+        self.may_lack_copies = true;
         self.mark_held_blocks_lost();
         // A lost event may also have stored a block again that was evicted before.
         for block in &mut self.blocks {
@@ -390,12 +397,15 @@ impl BlockMap {
     /// are.
     fn should_regain_ancestors(&self, event: &Stored, parent: Slot) -> bool {
         let Some(parent) = self.blocks.get(parent as usize) else { return false };
-        if event.medium != Medium::Gpu || event.attention != Attention::WholePrefix {
+        if !self.may_lack_copies || event.medium != Medium::Gpu || event.attention != Attention::WholePrefix {
             return false;
         }
-        let may_be_decoded = event.hashes.len() == 1 && parent.children == 0 && parent.gpu_copies > 0;
-        let depth = parent.end_tokens / self.block_size.max(1);
-        let interval = depth.div_ceil(ANCESTORS_PER_DECODED_BLOCK).next_power_of_two();
+        let [name] = event.hashes[..] else { return true };
+        let starts_branch = parent.children > 0 && self.find(name).is_none();
+        let may_be_decoded = !starts_branch && parent.gpu_copies > 0;
+        let block_tokens = self.block_size.max(1);
+        let depth = parent.end_tokens / block_tokens;
+        let interval = depth.div_ceil(block_tokens.saturating_mul(ANCESTORS_PER_DECODED_TOKEN)).next_power_of_two();
         !may_be_decoded || depth.is_multiple_of(interval)
     }
 

@@ -64,8 +64,7 @@ impl BlockMap {
         if event.tokens.is_empty() {
             return self.store_by_name(event);
         }
-        let expected_tokens = event.hashes.len().checked_mul(event.block_size as usize);
-        if expected_tokens != Some(event.tokens.len()) {
+        if !event.has_all_tokens() {
             return Err(drop_all(DropReason::SkippedBlocks));
         }
         let blocks_per_name = self.blocks_per_name(event).ok_or(drop_all(DropReason::OtherBlockSize))?;

@@ -691,6 +691,7 @@ fn an_extension_returns_ancestors_whose_spare_copy_was_evicted() {
     let short_question = vec![stored(&other_prompt, 999..1_000)];
     for (case, events) in [("prefill", prefill), ("answer", answer), ("short question", short_question)] {
         let mut run = Run::default();
+        run.map.lose_track();
         run.store(stored(&prompt, 0..1_000));
         run.remove(&names(&prompt)[..10], Medium::Gpu, 0);
         for event in events {

@@ -59,6 +59,11 @@ pub struct Stored {
 }
 
 impl Stored {
+    /// True if the event has at least one block, and the tokens of each.
+    pub(crate) fn has_all_tokens(&self) -> bool {
+        !self.tokens.is_empty() && self.hashes.len().checked_mul(self.block_size as usize) == Some(self.tokens.len())
+    }
+
     /// Estimated memory of the event.
     pub(crate) fn bytes(&self) -> usize {
         let mut bytes = size_of::<Self>() + size_of_val(self.hashes.as_slice());

@@ -4,7 +4,7 @@ use prefixd_harness::cluster::{Cluster, Node, copy_dir};
 use prefixd_harness::command_line::{ctl_ok, prefixd};
 use prefixd_harness::producer::Producer;
 use rustix::process::Signal;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -26,13 +26,12 @@ async fn recover_in_isolation(node: &Node) {
     prefixd(&["recover", "--data-dir", data_dir, &peers, "--lost=n1,n2", "--yes", "--json"]).await.json();
 }
 
-/// Returns an address whose connections reach `target` from the IP address `source`. All other connections on loopback
-/// come from 127.0.0.1.
-async fn relay_from(source: &str, target: &str) -> String {
-    let local = format!("{source}:0").parse().unwrap();
+/// Passes a listener's connections on to `target`, from the listener's IP address. All other connections on loopback come
+/// from 127.0.0.1. Returns the listener's address.
+fn relay(listener: TcpListener, target: &str) -> SocketAddr {
+    let addr = listener.local_addr().unwrap();
+    let local = SocketAddr::new(addr.ip(), 0);
     let target = target.parse().unwrap();
-    let listener = TcpListener::bind(local).await.unwrap();
-    let addr = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         while let Ok((mut incoming, _)) = listener.accept().await {
             let socket = TcpSocket::new_v4().unwrap();
@@ -80,7 +79,8 @@ async fn a_recovered_clone_at_an_unlisted_address_is_ignored() {
     producer.report_all(&cluster, 0, 0..20).await;
 
     for node in &cluster.nodes[1..] {
-        clone.peers.push(format!("{}={}", node.name, relay_from(&clone.host, &node.node_addr()).await));
+        let listener = TcpListener::bind((clone.host.as_str(), 0)).await.unwrap();
+        clone.peers.push(format!("{}={}", node.name, relay(listener, &node.node_addr())));
     }
     drill.start().await;
     cluster.nodes[0].stop_cleanly().await;
@@ -108,6 +108,26 @@ async fn a_node_of_a_staging_copy_at_the_address_of_another_member_is_ignored() 
     cluster.nodes[0].kill();
     cluster.nodes[0].start();
     cluster.wait_ready().await;
+    staging.kill_all();
+    assert_unharmed(&mut cluster, &producer).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_of_a_staging_copy_is_ignored() {
+    let mut cluster = Cluster::new(3, &[]);
+    let mut staging = Cluster::new(3, &[]);
+    cluster.start().await;
+    for (node, copy) in cluster.nodes.iter().zip(&staging.nodes) {
+        snapshot_volume(node, &copy.data_dir).await;
+    }
+    let producer = Producer::new(0);
+    producer.report_all(&cluster, 0, 0..50).await;
+    staging.start().await;
+    let follower = (staging.leader().await + 1) % 3;
+    staging.nodes[follower].kill();
+    let listener = TcpListener::bind(staging.nodes[follower].node_addr()).await.unwrap();
+    relay(listener, &cluster.nodes[follower].node_addr());
+    tokio::time::sleep(CONTACT).await;
     staging.kill_all();
     assert_unharmed(&mut cluster, &producer).await;
 }

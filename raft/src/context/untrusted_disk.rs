@@ -52,8 +52,9 @@ impl Context {
     /// Stops using a disk with the committed log entry `index`, which the leader lacks.
     pub(crate) fn distrust_disk_ahead_of_leader(&self, index: u64) {
         let reason = format!(
-            "the leader lacks the committed log entry {index}: a quorum runs with older copies of its disks, and this \
-             node's files may have the only copy of the latest writes"
+            "the leader lacks the committed log entry {index}: some nodes have run with old copies of their disks, so \
+             this node's files may have the only copy of some writes. Before a recovery, find out which nodes these \
+             are: see \"Copies of volumes\" in docs/operate-a-cluster.md"
         );
         self.distrust_disk(UntrustedDisk { reason, cluster_id: self.identity.get().map(|me| me.cluster_id) });
     }

@@ -28,8 +28,8 @@ pub(crate) fn finding(context: &Context) -> Option<Finding> {
         format!("the indexes of {names} have diverged: no digest at log index {log_index} has a majority")
     };
     let fix = format!(
-        "report a bug, and restart {names}; if a node still differs from the majority, stop it, move its data \
-         directory away, and start it again"
+        "report a bug unless nodes were started from copies of volumes, and restart {names}; if a node still differs \
+         from the majority, stop it, move its data directory away, and start it again"
     );
     Some(Finding::new(Severity::Degraded, codes::DIGEST_MISMATCH, problem, fix).public())
 }

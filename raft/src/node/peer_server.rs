@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use prefixd_net::tls::remote_addr;
 use prefixd_proto::node as wire;
 use prefixd_proto::node::node_server::{Node, NodeServer};
-use prefixd_storage::LogPos;
+use prefixd_storage::{LogPos, Vote};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::time::Instant;
@@ -117,7 +117,6 @@ impl NodeService {
         request: wire::AppendEntriesRequest,
     ) -> Result<(Raft, AppendEntriesRequest<TypeConfig>), Status> {
         let raft = self.admit(request.header.as_ref())?;
-        let vote_term = request.vote.as_ref().ok_or_else(|| invalid_field("vote"))?.term;
         let vote = vote_from_wire(request.vote).ok_or_else(|| invalid_field("vote"))?;
         if !request.entries.is_empty() {
             self.check_disk_space()?;
@@ -131,7 +130,7 @@ impl NodeService {
         let prev_log_id = log_id_from_wire(request.prev);
         let leader_commit = log_id_from_wire(request.commit);
         let sent_ids = entries.iter().map(|entry| &entry.log_id);
-        self.check_leader_log(vote_term, sent_ids.chain(&prev_log_id).chain(&leader_commit))?;
+        self.check_leader_log(stored_vote(&vote), sent_ids.chain(&prev_log_id).chain(&leader_commit))?;
         Ok((raft, AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }))
     }
 
@@ -148,22 +147,30 @@ impl NodeService {
         }
     }
 
-    /// Fails and distrusts the disk if a log with these entries can't contain the entries that this node has applied.
-    /// Raft must not see such a request, because it would replace the applied entries or take them for the leader's.
-    fn check_leader_log<'a>(&self, leader_term: u64, ids: impl IntoIterator<Item = &'a LogId>) -> Result<(), Status> {
+    /// Fails if a leader's log with these entries can't contain the entries that this node has applied. Raft must not
+    /// see such a request, because it would replace the applied entries or take them for the leader's.
+    fn check_leader_log<'a>(&self, leader: Vote, ids: impl IntoIterator<Item = &'a LogId>) -> Result<(), Status> {
         let context = &self.node.context;
-        // A deposed leader may still send entries that were never committed.
-        let is_deposed = self.node.storage.log.store().state().vote.is_some_and(|own| leader_term < own.term);
-        if !is_deposed
-            && let Some(applied) = context.state.published.summary().applied
-            && ids.into_iter().any(|id| !can_share_log(log_pos(id), applied))
-        {
-            context.distrust_disk_ahead_of_leader(applied.index);
-        }
         if context.untrusted_disk.initialized() || context.fatal_error.initialized() {
             return Err(self.raft_not_running());
         }
-        Ok(())
+        let Some(applied) = context.state.published.summary().applied else { return Ok(()) };
+        let own = self.node.storage.log.store().state().vote;
+        // A deposed leader may still send entries that were never committed.
+        let is_deposed = own.is_some_and(|own| leader.term < own.term);
+        let is_second_leader =
+            own.is_some_and(|own| own.committed && own.term == leader.term && own.voted_for != leader.voted_for);
+        let has_diverged = is_second_leader || ids.into_iter().any(|id| !can_share_log(log_pos(id), applied));
+        if is_deposed || !has_diverged {
+            return Ok(());
+        }
+        // The caller may lead a staging copy, so only the answer of the member itself can discredit this node's disk.
+        let samples = context.cluster_samples();
+        let member = samples.values().map(|peer| &peer.status).find(|status| Some(status.node_id) == leader.voted_for);
+        if member.is_some_and(|member| member.term == leader.term && member.leader == leader.voted_for) {
+            context.distrust_disk_ahead_of_leader(applied.index);
+        }
+        Err(Status::failed_precondition(format!("the caller lacks the committed log entry {}", applied.index)))
     }
 
     /// Fails while the disk is low on space. Call it before anything is written.
@@ -270,7 +277,7 @@ impl Node for NodeService {
             .await
             .map_err(|error| Status::aborted(format!("the snapshot was rejected: {error}")))?;
         let meta = file.meta().map_err(|error| Status::aborted(error.to_string()))?;
-        self.check_leader_log(stored_vote(&vote).term, &meta.last_log_id)?;
+        self.check_leader_log(stored_vote(&vote), &meta.last_log_id)?;
         let snapshot = openraft::Snapshot { meta, snapshot: file };
         let answer = raft.install_full_snapshot(vote, snapshot).await.map_err(raft_ended)?;
         context.record_leader_contact(None);

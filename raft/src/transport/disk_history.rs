@@ -81,10 +81,10 @@ impl DiskHistory {
         Ok(())
     }
 
-    /// True if the disk has the recorded start, or a later start with all recorded entries.
+    /// True if the disk has the recorded start, or if no start is recorded. A later start may be that of a clone.
     pub(crate) fn is_latest_copy(&self, disk: &DiskState) -> bool {
         let Some(record) = self.records.lock().get(&disk.node_id).copied() else { return true };
-        disk.start_id == record.start_id || (disk.incarnation > record.incarnation && disk.last >= record.committed)
+        disk.start_id == record.start_id || record.incarnation == 0
     }
 
     fn record_start(&self, record: &mut PeerDisk, incarnation: u64, start_id: u64) {
@@ -265,6 +265,6 @@ mod tests {
         assert!(!history.is_latest_copy(&copy));
         history.check(&disk()).unwrap();
         assert!(history.is_latest_copy(&disk()));
-        assert!(history.is_latest_copy(&DiskState { last: disk().last, ..copy }), "the node has restarted unnoticed");
+        assert!(!history.is_latest_copy(&DiskState { last: disk().last, ..copy }), "the clone of an idle cluster");
     }
 }

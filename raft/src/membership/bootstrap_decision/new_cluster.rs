@@ -80,7 +80,7 @@ fn continue_with_promise(seen: &Observations<'_>, held: &Promise) -> Action {
         return Action::Stop {
             reason: format!(
                 "this disk has promised to found {held}, but --peers is now {}; start it with the names of the promise \
-                 or empty its data directory",
+                 or move its data directory away",
                 seen.identity.peer_names.join(",")
             ),
         };

@@ -30,7 +30,7 @@ pub enum OpenDiskError {
     OtherNode { data_dir: PathBuf, owner: String, node_name: String },
     #[error("{0}: start the release that wrote it, or use another --data-dir")]
     LaterSnapshotFormat(#[source] SnapshotError),
-    #[error(transparent)]
+    #[error("{0}; the snapshots are kept: check the disk, and start the node again")]
     Snapshots(#[from] SnapshotError),
     #[error(transparent)]
     MissingSnapshot(#[from] MissingSnapshot),

@@ -126,8 +126,10 @@ fn check_release_and_name(config: &NodeConfig) -> Result<(), OpenDiskError> {
     if let Some(error) = SnapshotStore::find_later_format(&snapshots_path(data_dir)) {
         return Err(OpenDiskError::LaterSnapshotFormat(error));
     }
-    if let Err(error @ IdentityError::Unreadable { source: CodecError::UnsupportedVersion { .. }, .. }) =
-        PeerDisks::read(&peer_disks_path(data_dir))
+    if let Err(
+        error @ (IdentityError::Io { .. }
+        | IdentityError::Unreadable { source: CodecError::UnsupportedVersion { .. }, .. }),
+    ) = PeerDisks::read(&peer_disks_path(data_dir))
     {
         return Err(unusable(error));
     }

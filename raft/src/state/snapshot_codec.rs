@@ -134,7 +134,7 @@ fn send_chunks(
 /// says, so the receiver refuses it.
 fn handle_unreadable(store: &SnapshotStore, generation: &Arc<Generation>, error: &SnapshotError) {
     tracing::error!(%error, "snapshot became unreadable while it was sent");
-    if error.is_damage()
+    if generation.is_damaged(error)
         && let Err(error) = set_aside(store, generation, &error.to_string())
     {
         tracing::error!(%error, "could not set the unreadable snapshot aside");

@@ -52,7 +52,7 @@ pub(crate) fn load_snapshot(
             Err(error) => {
                 let reason = error.to_string();
                 if let Ok(cause) = error.downcast::<SnapshotError>()
-                    && !cause.is_damage()
+                    && !generation.is_damaged(&cause)
                 {
                     return Err(cause);
                 }

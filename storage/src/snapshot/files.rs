@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -49,12 +50,13 @@ pub(super) fn checksum_files(dir: &Path) -> Result<Vec<StoredFile>, SnapshotErro
 }
 
 fn checksum_file(path: &Path, name: String, buffer: &mut [u8]) -> io::Result<StoredFile> {
-    let mut file = File::open(path)?;
+    let file = File::open(path)?;
     sync_and_drop_cache(&file)?;
     let mut hasher = Xxh3::new();
     let mut bytes = 0;
     loop {
-        let read = file.read(buffer)?;
+        // sled uses the same system call, and rewrites its file if that fails.
+        let read = file.read_at(buffer, bytes)?;
         if read == 0 {
             return Ok(StoredFile { name, bytes, checksum: hasher.digest128() });
         }

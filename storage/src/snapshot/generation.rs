@@ -86,6 +86,13 @@ impl Generation {
         &self.stored
     }
 
+    /// Returns true if an error of a reader comes from damaged content. sled also reports a failed read as damage, so
+    /// its errors count only if the files differ from their checksums. Blocks.
+    pub fn is_damaged(&self, error: &SnapshotError) -> bool {
+        let is_from_sled = matches!(error, SnapshotError::Database { .. });
+        error.is_damage() && (!is_from_sled || self.clean_and_verify_files().is_err_and(|error| error.is_damage()))
+    }
+
     pub(super) fn clean_and_verify_files(&self) -> Result<(), SnapshotError> {
         self.stored.clean_and_verify_files(&self.path)
     }

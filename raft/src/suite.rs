@@ -201,6 +201,26 @@ async fn takes_a_snapshot_for_the_bytes_of_the_log_and_not_for_its_entries() {
         node.propose(Command::Probe(removal.clone())).await.unwrap();
     }
     eventually("a snapshot", || node.inner.storage.snapshot_index().is_some()).await;
+    eventually("a new measurement of the growth", || node.inner.storage.log_growth.get() < 0.5).await;
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keeps_the_log_that_follows_the_older_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = NodeConfig { limits: Limits { keep_log_entries: 0, ..Limits::default() }, ..config(dir.path()) };
+    let node = Node::start(config, TcpListener::bind("127.0.0.1:0").unwrap()).await.unwrap();
+    ready(&node).await;
+    let (context, storage) = (&node.inner.context, &node.inner.storage);
+    let mut snapshots = Vec::new();
+    for _ in 0..2 {
+        let index = report_entry(&node).await;
+        context.raft().unwrap().trigger().snapshot().await.unwrap();
+        eventually("a snapshot", || context.metrics().unwrap().snapshot.is_some_and(|id| id.index() >= index)).await;
+        snapshots.push(storage.snapshot_index());
+    }
+    eventually("a purge", || storage.purged_index().is_some()).await;
+    assert_eq!(storage.purged_index(), snapshots[0]);
     node.stop().await;
 }
 

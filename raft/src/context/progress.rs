@@ -144,3 +144,33 @@ impl Context {
         Some(CommitPoint { at: now.checked_sub(age)?, index: committed.index })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::context::ContextParts;
+    use crate::disk_space::DiskSpace;
+    use crate::state::apply_thread::{AppliedState, ApplyHandle};
+    use std::path::Path;
+    use std::sync::Arc;
+
+    #[tokio::test(start_paused = true)]
+    async fn staleness_includes_the_call_the_age_of_its_answer_and_unapplied_entries() {
+        let config = crate::suite::config(Path::new("unused"));
+        let (state, _thread) = ApplyHandle::prepare(AppliedState::empty(7), &config.limits, Box::new(|| 0));
+        let (disk_space, fatal_error) = (Arc::new(DiskSpace::new()), Arc::default());
+        let context =
+            Context::new(ContextParts { config, advertise_addr: "n0:1".into(), state, disk_space, fatal_error });
+        let asked_at = Instant::now();
+        tokio::time::advance(Duration::from_secs(3)).await;
+        let now = Instant::now();
+        let applied = wire::Progress { commit_index: Some(0), commit_age_us: 2_000_000, ..Default::default() };
+        context.record_answer("n1:1", 1, applied, asked_at..now);
+        assert_eq!((context.stale_ms(), context.progress().commit_age_us), (5_000, 5_000_000));
+
+        context.record_answer("n1:1", 1, wire::Progress { commit_index: Some(1), ..Default::default() }, now..now);
+        assert_eq!(context.stale_ms(), 5_000);
+        context.update_staleness();
+        assert_eq!(context.progress().stale_ms, 5_000);
+    }
+}

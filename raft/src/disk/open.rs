@@ -161,3 +161,43 @@ pub(super) fn without_disk(
         damage: None,
     })
 }
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+mod tests {
+    use super::*;
+    use crate::suite::config;
+    use prefixd_storage::{LogPos, LogStore, codec};
+
+    fn error_kind(config: &NodeConfig) -> Option<OpenDiskErrorKind> {
+        open_disk(config, &LogCallbacks::new(), 1).err().map(|error| error.kind())
+    }
+
+    #[test]
+    fn a_missing_snapshot_is_damage_but_the_directory_of_another_node_is_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = config(dir.path());
+        let opened = open_disk(&config, &LogCallbacks::new(), 1).unwrap();
+        let log = opened.log.as_ref().unwrap();
+        log.purge(LogPos { term: 1, index: 5 }).unwrap();
+        log.close().unwrap();
+        drop(opened);
+        assert_eq!(error_kind(&config), Some(OpenDiskErrorKind::Damaged));
+        let alone = open_unless_damaged(&config, &LogCallbacks::new(), 1);
+        assert!(matches!(alone, Err(OpenDiskError::CannotRejoin(_))), "a node without peers must not start empty");
+        assert_eq!(error_kind(&NodeConfig { node_name: "n1".into(), ..config }), Some(OpenDiskErrorKind::Refused));
+    }
+
+    #[test]
+    fn files_of_a_later_release_are_neither_used_nor_taken_for_damage() {
+        let root = Path::new("");
+        let manifest = snapshots_path(root).join("gen-00000000000000000001/manifest");
+        for (file, magic) in [(identity_path(root), b"PFID"), (peer_disks_path(root), b"PFPD"), (manifest, b"PFSM")] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join(file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(&path, codec::encode(*magic, 99, &0_u8).unwrap()).unwrap();
+            assert_eq!(error_kind(&config(dir.path())), Some(OpenDiskErrorKind::Inaccessible), "{}", path.display());
+        }
+    }
+}

@@ -204,3 +204,20 @@ fn a_slow_network_elects_a_leader_and_keeps_it_within_the_lease() {
         }
     });
 }
+
+#[test]
+fn a_leader_that_restarts_alone_neither_leads_nor_raises_its_term() {
+    play(|world, leader| async move {
+        world.hosts.disks().into_iter().for_each(|id| crash(&world, id));
+        let old_term = world.disk(leader.id).log(|log| log.vote).unwrap().term;
+        start(&world, leader.id);
+        while world.node(leader.id).is_none() {
+            executor::sleep(POLL).await;
+        }
+        executor::sleep(timing().election_min).await;
+        let restarted = world.node(leader.id).unwrap();
+        world.check(Invariant::Failover, !restarted.is_leader(), || "the leader has resumed its term".to_owned());
+        let new_term = term(&restarted);
+        world.check(Invariant::Failover, new_term == old_term, || format!("the term rose to {new_term}"));
+    });
+}

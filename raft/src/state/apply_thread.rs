@@ -608,6 +608,19 @@ mod tests {
         assert!(handle.next_slice_async(&point, 1).await.is_ok());
     }
 
+    #[test]
+    fn keeps_only_the_latest_audits_and_digests() {
+        let (handle, _thread) = ApplyHandle::prepare(AppliedState::empty(7), &Limits::default(), Box::new(|| 0));
+        let published = &handle.published;
+        for index in 1..=20_000_u64 {
+            published.push_audit(index, index.into());
+            published.push_digest(StateDigest { index, digest: index.into() });
+        }
+        let audits: Vec<u64> = published.audits.lock().iter().map(|audit| audit.index).collect();
+        assert_eq!(audits, (19_993..=20_000).collect::<Vec<u64>>());
+        assert_eq!([1, 19_999, 20_000].map(|index| published.digest_at(index)), [None, Some(19_999), Some(20_000)]);
+    }
+
     /// Raft asks for the applied index right after the start; a wrong answer would apply entries twice.
     #[test]
     fn publishes_the_loaded_state_before_the_thread_runs() {

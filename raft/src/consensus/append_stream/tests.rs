@@ -3,7 +3,7 @@
 use super::*;
 use crate::Node;
 use crate::consensus::peer_link::Network;
-use crate::suite::{config, ready};
+use crate::suite::{config, ready, report_entry};
 use crate::transport::channels::Dialer;
 use crate::transport::peer_identity::PeerIdentity;
 use crate::types::{Entry, MemberNode, Payload, RaftVote, log_id};
@@ -105,5 +105,59 @@ async fn uses_answers_that_arrive_after_the_limit_of_openraft() {
     let heartbeat = AppendEntriesRequest { entries: Vec::new(), ..rpc(0, 0) };
     let answer = link.append_entries(heartbeat, option).await;
     assert!(matches!(answer, Ok(Err(openraft::raft::AppendError::HigherVote(_)))), "{answer:?}");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_call_checks_the_cluster_the_disk_and_the_feature_levels() {
+    let disk = tempfile::tempdir().unwrap();
+    let (node, addr) = alone(&disk).await;
+    let own = node.inner.context.raft_identity().unwrap();
+    let dialer = Dialer::new(&[], None);
+    let mut client = dialer.node_client(&addr, Purpose::Raft).unwrap();
+    for (header, message) in [
+        (me(7).header(own.node_id), "cluster mismatch"),
+        (own.header(5), "node mismatch"),
+        (wire::PeerHeader { feature_level: crate::FEATURE_MAX + 1, ..own.header(own.node_id) }, "this node reads up"),
+        (wire::PeerHeader { feature_max: 0, ..own.header(own.node_id) }, "the caller reads up"),
+    ] {
+        let header = || Some(header.clone());
+        let head = Some(wire::SnapshotHead { header: header(), ..Default::default() });
+        let errors = [
+            client.append_entries(wire::AppendEntriesRequest { header: header(), ..Default::default() }).await.err(),
+            client.vote(wire::VoteRequest { header: header(), ..Default::default() }).await.err(),
+            client.forward(wire::ForwardRequest { header: header(), ..Default::default() }).await.err(),
+            client.transfer_leader(wire::TransferLeaderRequest { header: header(), ..Default::default() }).await.err(),
+            client.install_snapshot(stream::iter([wire::SnapshotChunk { head, records: Vec::new() }])).await.err(),
+            client.probe(wire::ProbeRequest { header: header() }).await.err(),
+        ];
+        let is_expected =
+            |error: &Option<Status>| error.as_ref().is_some_and(|error| error.message().contains(message));
+        assert!(errors.iter().all(is_expected), "{message}: {errors:?}");
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rejects_a_leader_that_lacks_an_applied_entry() {
+    let disk = tempfile::tempdir().unwrap();
+    let (node, addr) = alone(&disk).await;
+    let index = report_entry(&node).await;
+    let own = node.inner.context.raft_identity().unwrap();
+    let term = node.inner.context.term().unwrap();
+    let dialer = Dialer::new(&[], None);
+    let mut client = dialer.node_client(&addr, Purpose::Raft).unwrap();
+    let replaced = Some(log_id(LogPos { term: term + 1, index }));
+    let heartbeat = |term| AppendEntriesRequest { entries: Vec::new(), ..rpc(term, 0) };
+    for (case, request) in [
+        ("a second leader of the term", heartbeat(term)),
+        ("another entry", AppendEntriesRequest { prev_log_id: None, ..rpc(term + 1, index) }),
+        ("another previous entry", AppendEntriesRequest { prev_log_id: replaced, ..heartbeat(term + 1) }),
+        ("another committed entry", AppendEntriesRequest { leader_commit: replaced, ..heartbeat(term + 1) }),
+    ] {
+        let error = client.append_entries(append_to_wire(&own, own.node_id, &request).unwrap()).await.unwrap_err();
+        assert!(error.message().contains("lacks the committed log entry"), "{case}: {error}");
+    }
+    assert!(!node.inner.context.untrusted_disk.initialized(), "only a member can discredit the disk");
     node.stop().await;
 }

@@ -9,7 +9,7 @@ use openraft::RaftSnapshotBuilder;
 use openraft::storage::RaftStateMachine;
 use prefixd_index::command::{Batch, Command, StampedCommand};
 use prefixd_index::delta::{Chain, Delta, EntryGroup, Update};
-use prefixd_storage::{Identity, LogPos};
+use prefixd_storage::{Identity, LogOptions, LogPos, LogStore, RedbLog};
 use std::convert::Infallible;
 use tempfile::TempDir;
 
@@ -165,4 +165,36 @@ async fn an_inaccessible_snapshot_is_not_set_aside() {
         Identity { cluster_id: Some(CLUSTER), node_id: 1, incarnation: 1, store_uuid: 1, node_name: "n0".into() };
     assert!(load_snapshot(&identity, None, &source.snapshots, 1).is_err());
     assert!(source.snapshots.latest().is_some());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn loads_only_a_snapshot_of_its_own_cluster_that_covers_the_purged_log() {
+    let (_dir, source) = machine(5).await;
+    taken(&source).await;
+    let dir = tempfile::tempdir().unwrap();
+    RedbLog::create(dir.path(), &LogOptions::new(1)).unwrap();
+    let log = RedbLog::open(dir.path(), LogOptions::new(1)).unwrap();
+    let identity =
+        Identity { cluster_id: Some(CLUSTER), node_id: 1, incarnation: 1, store_uuid: 1, node_name: "n0".into() };
+    for (index, is_covered) in [(5, true), (6, false)] {
+        log.purge(LogPos { term: 1, index }).unwrap();
+        let loaded = load_snapshot(&identity, Some(&log), &source.snapshots, 1).unwrap();
+        assert_eq!(loaded.check_complete(dir.path()).is_ok(), is_covered, "purged up to {index}");
+    }
+    let stranger = Identity { cluster_id: Some(CLUSTER + 1), ..identity };
+    let loaded = load_snapshot(&stranger, None, &source.snapshots, 1).unwrap();
+    assert_eq!((loaded.state.applied, loaded.set_aside_count), (None, 1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readers_see_an_installed_snapshot_and_none_of_the_earlier_history() {
+    let (_source_dir, source) = machine(5).await;
+    let (_target_dir, target) = machine(2).await;
+    let published = &target.state.published;
+    published.push_audit(2, 1);
+    let file = taken(&source).await;
+    target.state.install(move || Ok(AppliedState::from_snapshot(file.load(1)?, &file.meta()?))).await.unwrap();
+    assert_eq!(published.view.load().status().totals.entries, source.state.published.summary().totals.entries);
+    assert_eq!((published.applied_index(), published.changes.since(3, 10).missing_until), (5, Some(5)));
+    assert!(published.audits.lock().is_empty());
 }

@@ -33,4 +33,11 @@ mod tests {
         assert!(error.is::<UsageError>());
         assert_eq!(error_chain(&*error), "--engine-key-file k: no such file");
     }
+
+    #[test]
+    fn only_invalid_flags_exit_with_2() {
+        assert_eq!(exit_code("test", Err(usage("invalid flag").context("with a context"))), ExitCode::from(2));
+        assert_eq!(exit_code("test", Err(anyhow::anyhow!("another error"))), ExitCode::FAILURE);
+        assert_eq!(exit_code("test", Ok(ExitCode::FAILURE)), ExitCode::FAILURE);
+    }
 }

@@ -253,7 +253,9 @@ fn encode_strings(tag: u8, strings: &[&str]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::{EngineInfo, ReplicaId};
     use crate::policy::Strategy;
+    use std::collections::BTreeSet;
 
     /// The expected values were computed from docs/index/formats.md with the reference implementation of xxHash.
     #[test]
@@ -288,5 +290,55 @@ mod tests {
         set.quotas.insert("tenant".into(), 10);
         let sum = policy("tenant", &policy_of_tenant).wrapping_add(quota("tenant", 10));
         assert_eq!(policies(&set), sum);
+    }
+
+    #[test]
+    fn covers_each_field_of_an_engine() {
+        let id = ReplicaId { tenant: "t".into(), model: "m".into(), replica: "r".into() };
+        let registration =
+            Registration { number: 1, cluster_id: 1, id, is_new_cache: false, info: EngineInfo::default() };
+        let mut registered = RegisteredEngine { registration, epoch: 1, registered_us: 1, displaced: None };
+        let mut state = EngineState::default();
+        let changes: [fn(&mut RegisteredEngine, &mut EngineState); 20] = [
+            |engine, _| engine.epoch += 1,
+            |engine, _| engine.registered_us += 1,
+            |engine, _| engine.registration.number += 1,
+            |engine, _| engine.registration.is_new_cache = true,
+            |engine, _| engine.registration.id.tenant.push('x'),
+            |engine, _| engine.registration.id.model.push('x'),
+            |engine, _| engine.registration.id.replica.push('x'),
+            |engine, _| engine.registration.info.address.push('x'),
+            |engine, _| engine.registration.info.engine.push('x'),
+            |engine, _| engine.registration.info.version.push('x'),
+            |engine, _| engine.registration.info.scheme.push('x'),
+            |engine, _| engine.registration.info.adapters.push("x".into()),
+            |engine, _| engine.registration.info.role += 1,
+            |engine, _| engine.registration.info.rank += 1,
+            |engine, _| engine.registration.info.bootstrap_port += 1,
+            |engine, _| engine.registration.info.block_tokens += 1,
+            |_, state| state.sequence += 1,
+            |_, state| state.last_report_us += 1,
+            |_, state| state.status = EngineStatus::Silent,
+            |_, state| state.status = EngineStatus::Leaving,
+        ];
+        let mut digests = BTreeSet::from([engine(&registered, &state)]);
+        for (number, change) in changes.into_iter().enumerate() {
+            change(&mut registered, &mut state);
+            assert!(digests.insert(engine(&registered, &state)), "change {number}");
+        }
+    }
+
+    #[test]
+    fn covers_templates_and_weights() {
+        let mut digests = BTreeSet::new();
+        for (tenant, name, text, revision) in
+            [("t", "n", "a", 1), ("x", "n", "a", 1), ("t", "x", "a", 1), ("t", "n", "x", 1), ("t", "n", "a", 2)]
+        {
+            let id = TemplateId { tenant: tenant.into(), name: name.into() };
+            assert!(digests.insert(template(&Template { id, text: text.into(), revision })));
+        }
+        for (tenant, weight) in [("t", 1), ("x", 1), ("t", 2)] {
+            assert!(digests.insert(weights(&EntryWeights([(tenant.to_owned(), weight)].into()))));
+        }
     }
 }

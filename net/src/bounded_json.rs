@@ -71,3 +71,17 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Lenient<T> {
         Ok(Self(text.and_then(|text| serde_json::from_str(text.get()).ok())))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::from_str;
+
+    #[test]
+    fn collections_stay_within_their_limits() {
+        assert_eq!(from_str::<FirstElements<u8, 2>>("[1, 2, 3]").unwrap().0, [1, 2]);
+        let object = r#"{"a": 1, "b": 2}"#;
+        assert_eq!(from_str::<SmallMap<u8, 2>>(object).unwrap().0.len(), 2);
+        from_str::<SmallMap<u8, 1>>(object).unwrap_err();
+    }
+}

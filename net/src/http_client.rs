@@ -183,6 +183,9 @@ mod tests {
     use super::*;
     use axum::response::Redirect;
     use axum::routing::get;
+    use futures::stream;
+    use std::io;
+    use tokio::time::timeout;
 
     const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -222,8 +225,26 @@ mod tests {
         assert!(matches!(large, Err(HttpError::Invalid(_))), "{:?}", large.map(|response| response.body.len()));
         let hanging = client.get(&server, "/hang").send(Duration::from_millis(10)).await;
         assert!(matches!(hanging, Err(HttpError::Timeout(_))), "{hanging:?}");
+        let status = timeout(TIMEOUT, client.get(&server, "/hang").status(Duration::from_millis(10))).await;
+        assert!(matches!(status, Ok(Err(HttpError::Timeout(_)))), "{status:?}");
         let closed = prefixd_test_support::ports::reserve_addr().to_string().parse().unwrap();
         let refused = client.get(&closed, "").send(TIMEOUT).await;
         assert!(matches!(refused, Err(HttpError::Refused)), "{refused:?}");
+    }
+
+    #[tokio::test]
+    async fn limits_the_size_and_the_time_of_a_response_without_a_length() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let server: BaseUrl = listener.local_addr().unwrap().to_string().parse().unwrap();
+        let routes = axum::Router::new()
+            .route("/chunks", get(async || Body::from_stream(stream::iter(["ab"; 5].map(io::Result::Ok)))))
+            .route("/stall", get(async || Body::from_stream(stream::pending::<io::Result<Bytes>>())));
+        tokio::spawn(axum::serve(listener, routes).into_future());
+        let client = HttpClient::default();
+        assert_eq!(client.get(&server, "/chunks").max_bytes(10).send(TIMEOUT).await.unwrap().body.len(), 10);
+        let large = client.get(&server, "/chunks").max_bytes(9).send(TIMEOUT).await;
+        assert!(matches!(large, Err(HttpError::Invalid(_))), "{large:?}");
+        let stalled = timeout(TIMEOUT, client.get(&server, "/stall").send(Duration::from_millis(100))).await;
+        assert!(matches!(stalled, Ok(Err(HttpError::Timeout(_)))), "{stalled:?}");
     }
 }

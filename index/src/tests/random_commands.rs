@@ -6,7 +6,7 @@
 
 use crate::catalog::engines::EngineSummary;
 use crate::command::{ClusterMeta, Command, StampedCommand};
-use crate::delta::Delta;
+use crate::delta::{Delta, Heartbeat, Stats};
 use crate::engine::{RegisteredEngine, SilentEngine};
 use crate::lookup::config::RankConfig;
 use crate::policy::PolicySet;
@@ -15,7 +15,7 @@ use crate::template::TemplateChange;
 use crate::tests::commands::{ADAPTERS, CommandGenerator, MODELS, REPLICAS, SCHEMES, TENANTS};
 use crate::tests::explain;
 use crate::tests::model::{Key, Model, PROBE};
-use crate::tests::setting;
+use crate::tests::{TestRng, setting};
 use crate::{
     CacheChange, ChangeKind, ChangedPrefix, EntryFilter, Gate, Index, InputKind, Listing, LookupRequest, LookupScratch,
     MatchRule, Prompt, Reason, RecordDigest, ReplicaMatch, SnapshotAborted, SnapshotLoader, Totals,
@@ -42,6 +42,8 @@ struct RandomRun {
     step: u64,
     generator: CommandGenerator,
     index: Index,
+    /// The index of another node, which applies the same commands and also receives heartbeats.
+    peer: Index,
     model: Model,
     config: RankConfig,
     scratch: LookupScratch,
@@ -69,6 +71,7 @@ impl RandomRun {
             step: 0,
             generator: CommandGenerator::new(seed),
             index: Index::new(seed ^ 0xabcd),
+            peer: Index::new(seed),
             model: Model::default(),
             config: RankConfig::default(),
             scratch: LookupScratch::default(),
@@ -165,7 +168,26 @@ impl RandomRun {
         assert_eq!(tables.block_sizes.len(), 0, "seed {}", self.seed);
     }
 
+    /// Gives the peer a random heartbeat of each engine.
+    fn send_heartbeats(&self) {
+        let mut rng = TestRng(self.seed ^ self.step);
+        let view = self.peer.view();
+        for EngineSummary { engine, .. } in view.engines() {
+            let at_us = self.generator.now + rng.below(100);
+            let heartbeat = Heartbeat {
+                epoch: engine.epoch,
+                at_us,
+                current_us: at_us.saturating_sub(rng.below(100)),
+                is_cache_incomplete: rng.one_in(2),
+                stats: rng.one_in(2).then(|| Stats { pressure: 0.5, ..Stats::default() }),
+                ..Heartbeat::default()
+            };
+            view.record_heartbeat(&engine.registration.id, heartbeat).unwrap();
+        }
+    }
+
     fn apply(&mut self, stamped: StampedCommand) {
+        self.send_heartbeats();
         let at = || format!("seed {} step {}: {:?}", self.seed, self.step, stamped);
         let ours = self.index.apply(self.step, &stamped);
         let theirs = self.model.apply(self.step, &stamped);
@@ -178,6 +200,9 @@ impl RandomRun {
         assert_eq!((published.digest, published.totals), (self.index.digest(), self.index.totals()));
         assert_eq!((published.applied_index, published.time_us), (self.step, self.index.time_us()));
         let changes = self.index.take_changes().sorted();
+        assert_eq!(self.peer.apply(self.step, &stamped), ours, "with heartbeats, {}", at());
+        assert_eq!(self.peer.digest(), self.index.digest(), "with heartbeats, {}", at());
+        assert_eq!(self.peer.take_changes().sorted(), changes, "with heartbeats, {}", at());
         follow(&mut self.held, &changes);
         follow(&mut self.listed, &changes);
         assert!(self.model.live.keys().filter(|(key, _)| key.0 != PROBE).eq(&self.held), "{}: {changes:?}", at());
@@ -200,9 +225,9 @@ impl RandomRun {
                 let prefixes = self.model.prefixes();
                 let count = prefixes.iter().filter(|key| ours(tenant) && key.0 == *tenant && key.1 == model).count();
                 assert_eq!(state.total_prefixes, count as u64, "{at}");
-                let rows: Vec<(&str, crate::delta::Stats)> =
+                let rows: Vec<(&str, Stats)> =
                     state.replicas.iter().map(|(replica, stats)| (&**replica, *stats)).collect();
-                let expected: Vec<(&str, crate::delta::Stats)> = self
+                let expected: Vec<(&str, Stats)> = self
                     .model
                     .stats
                     .iter()

@@ -256,4 +256,21 @@ mod tests {
         assert_eq!(find("", &[1]), Ancestors::default(), "a first block has no ancestors");
         assert_eq!(find("", &[]), Ancestors::default());
     }
+
+    #[test]
+    fn nodes_must_not_contradict_each_other() {
+        let prefix = |hashes: &[u64]| Ancestors { prefix_hashes: hashes.into(), ambiguous: false };
+        for (first, second, expected) in [
+            (prefix(&[]), prefix(&[1]), prefix(&[1])),
+            (prefix(&[1]), prefix(&[]), prefix(&[1])),
+            (prefix(&[1]), prefix(&[1]), prefix(&[1])),
+            (prefix(&[1, 3]), prefix(&[2, 3]), AMBIGUOUS),
+            (prefix(&[1]), AMBIGUOUS, AMBIGUOUS),
+            (AMBIGUOUS, prefix(&[1]), AMBIGUOUS),
+        ] {
+            let mut merged = [first];
+            merge(&mut merged, &[second]);
+            assert_eq!(merged, [expected]);
+        }
+    }
 }

@@ -1,9 +1,12 @@
 //! Registered engines: what late and repeated reports, restarts and silence do to lookups.
 
 use super::*;
+use prefixd_index::fingerprint;
+use prefixd_index::limits::{MAX_HASH_BYTES, MAX_ID_BYTES, MAX_REGISTRATION_BYTES, RESERVED_TENANT};
 use prefixd_proto::engine as api;
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
 use prefixd_proto::engine::report_response::Result as ReportResult;
+use prefixd_proto::engines::MAX_ORPHANS;
 use prefixd_proto::inferencecache::RegisteredReplica;
 use prefixd_proto::inferencecache::registered_replica::State;
 use tonic::Code;
@@ -186,7 +189,7 @@ async fn heartbeats_keep_an_engine_active_only_while_its_reports_arrive() {
 
 #[tokio::test]
 async fn token_ids_are_hashed_with_the_registered_block_size_and_the_salt() {
-    use prefixd_index::fingerprint::{chain_from, salt_root, to_bytes};
+    use fingerprint::{chain_from, salt_root, to_bytes};
     let server = Server::start().await;
     let mut sidecar = Sidecar::register(&server, 1, true).await;
     let token_ids: Vec<u32> = (0..BLOCK_TOKENS * 4).collect();
@@ -267,4 +270,82 @@ async fn refuses_an_address_that_a_gateway_could_not_use() {
         assert_eq!(client.register(request).await.unwrap_err().code(), Code::InvalidArgument, "{address}");
     }
     server.stop().await;
+}
+
+#[tokio::test]
+async fn refuses_each_invalid_field_of_a_registration_or_a_report() {
+    let server = Server::start().await;
+    let mut sidecar = Sidecar::register(&server, 1, true).await;
+    let changes: [fn(&mut api::RegisterRequest); 7] = [
+        |request| request.registration_id = 0,
+        |request| request.tenant_id = RESERVED_TENANT.into(),
+        |request| request.tenant_id = "x".repeat(MAX_ID_BYTES + 1),
+        |request| request.model_id = "x".repeat(MAX_ID_BYTES + 1),
+        |request| request.replica.as_mut().unwrap().replica_id.clear(),
+        |request| request.replica.as_mut().unwrap().hash_scheme.clear(),
+        |request| request.replica.as_mut().unwrap().adapters = vec!["x".repeat(MAX_REGISTRATION_BYTES / 32); 32],
+    ];
+    for (number, change) in changes.into_iter().enumerate() {
+        let mut request = registration(2, true);
+        change(&mut request);
+        assert!(prefixd_proto::engines::registration(request, 1).is_err(), "registration {number}");
+    }
+    let changes: [fn(&mut api::ReportRequest); 5] = [
+        |request| request.sequence = 0,
+        |request| request.update.as_mut().unwrap().replica_id = "x".repeat(MAX_ID_BYTES + 1),
+        |request| request.removed[0].adapter_id = "x".repeat(MAX_ID_BYTES + 1),
+        |request| request.removed[0].prefix_hashes[0] = "x".repeat(MAX_HASH_BYTES + 1).into(),
+        |request| request.removed[0].prefix_hashes[0].clear(),
+    ];
+    for (number, change) in changes.into_iter().enumerate() {
+        let mut request = sidecar.next(&["a"], &["b"]);
+        change(&mut request);
+        assert_eq!(sidecar.client.report(request).await.unwrap_err().code(), Code::InvalidArgument, "report {number}");
+    }
+}
+
+#[tokio::test]
+async fn all_nodes_learn_what_an_engine_lacks_and_search_their_lookups_for_it() {
+    let server = Server::start().await;
+    let Sidecar { mut client, epoch, .. } = Sidecar::register(&server, 1, true).await;
+    let heartbeat = api::HeartbeatRequest {
+        tenant_id: "t".into(),
+        model_id: "m".into(),
+        replica_id: "r1".into(),
+        epoch,
+        needs_lookups: true,
+        cache_incomplete: true,
+        stored_blocks: 4,
+        unplaced_blocks: 3,
+        ..Default::default()
+    };
+    client.heartbeat(heartbeat.clone()).await.unwrap();
+    let block = |token: u32| [token; BLOCK_TOKENS as usize];
+    let prompt = |first: u32| wire::LookupRouteRequest { token_ids: [first, 7, 8].map(block).concat(), ..lookup("") };
+    let content_hashes = vec![fingerprint::content_hash(&block(7))];
+    let orphan = api::Orphan { adapter_id: String::new(), content_hashes };
+    let search = |count: usize| api::FindAncestorsRequest {
+        tenant_id: "t".into(),
+        model_id: "m".into(),
+        replica_id: "r1".into(),
+        orphans: vec![orphan.clone(); count],
+    };
+    matched(&server, prompt(1)).await;
+    let found = client.find_ancestors(search(MAX_ORPHANS)).await.unwrap().into_inner();
+    assert_eq!(found.ancestors[0].prefix_hashes, [fingerprint::content_hash(&block(1))]);
+    assert_eq!(client.find_ancestors(search(MAX_ORPHANS + 1)).await.unwrap_err().code(), Code::InvalidArgument);
+
+    let peers = format!("prefixd={}", server.bound.node);
+    let peer = Server::start_unready(&[("peers", &peers), ("node_name", "new"), ("bootstrap", "never")]).await;
+    wait_until("the peer knows what the index lacks", async || {
+        client.heartbeat(heartbeat.clone()).await.unwrap();
+        let known = peer.running.node.view().heartbeats().pop();
+        known.is_some_and(|(_, known)| known.is_cache_incomplete && known.unplaced_share() == Some(0.75))
+    })
+    .await;
+    wait_until("the peer contributes another candidate", async || {
+        matched(&peer, prompt(2)).await;
+        client.find_ancestors(search(1)).await.unwrap().into_inner().ancestors[0].ambiguous
+    })
+    .await;
 }

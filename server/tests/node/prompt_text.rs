@@ -1,7 +1,11 @@
-//! Lookups by prompt text, with a small tokenizer.
+//! Lookups by prompt text, with a small tokenizer, and prompt templates.
 
 use super::*;
+use futures::future::join_all;
 use prefixd_client::HashChain;
+use prefixd_harness::cluster::channel;
+use prefixd_proto::admin::ChangeTemplateRequest;
+use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_test_support::model::{BEGIN, END, write_model};
 
 fn text_lookup(text: &str) -> wire::LookupRouteRequest {
@@ -60,4 +64,28 @@ async fn a_node_does_not_start_with_a_damaged_model() {
     let error = prefixd_server::startup::local_models::load(Some(dir.path().to_owned())).await.unwrap_err();
     let error = prefixd_net::error_chain(&*error);
     assert!(error.contains("--tokenizer-models-dir") && error.contains("vendor/m/tokenizer_config.json"), "{error}");
+}
+
+#[tokio::test]
+async fn templates_are_rendered_on_another_thread_and_within_limits() {
+    let server = Server::start_with_limits(&[], FixedLimits { max_tokenizations: 1, ..FixedLimits::default() }).await;
+    let text = Some("{% for n in range(2000) %}{{ word }}{% endfor %}".to_owned());
+    let mut admin = AdminClient::new(channel("127.0.0.1", server.bound.node.port()));
+    admin.change_template(ChangeTemplateRequest { tenant: "t".into(), name: "n".into(), text }).await.unwrap();
+    let client = server.client().await;
+    let render = |tenant: &str, word: &str| {
+        let variables = [("word".to_owned(), word.to_owned())].into();
+        let request = wire::RenderTemplateRequest { template_ref: "n".into(), variables, tenant_id: tenant.into() };
+        let mut client = client.clone();
+        async move { client.render_template(request).await.unwrap().into_inner() }
+    };
+    assert_eq!(render("t", "a").await.rendered_prompt.len(), 2_000);
+    assert_eq!(render("t", &"a".repeat(600)).await.reason_code, "RENDER_ERROR", "the prompt exceeds 1 MiB");
+    assert_eq!(render("other", "a").await.reason_code, "TEMPLATE_NOT_FOUND");
+    // The calls of a connection share one thread, so they overlap only if another thread renders.
+    wait_until("a call is refused while another has the only slot", async || {
+        let responses = join_all((0..8).map(|_| render("t", "a"))).await;
+        responses.iter().any(|response| response.error.contains("share of tokenizations"))
+    })
+    .await;
 }

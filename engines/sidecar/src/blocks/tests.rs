@@ -247,6 +247,17 @@ fn a_prompt_that_is_stored_from_its_beginning_ends_a_wrong_guess() {
 }
 
 #[test]
+fn a_wrong_guess_also_ends_after_a_restart() {
+    for prompt in [A_OTHER, B_OTHER] {
+        let mut run = Run::with_wrong_guess();
+        let file = codec::encode(*b"TEST", 1, &run.map).unwrap();
+        run.map = codec::decode::<BlockMap>(*b"TEST", 1..=1, &file).unwrap().restored();
+        run.store(stored(&prompt, 0..4));
+        assert_eq!(run.index, fingerprint::chain(&prompt, BLOCK).map(|hash| (hash, 1)).collect());
+    }
+}
+
+#[test]
 fn a_contradicting_lookup_ends_a_wrong_guess_and_the_next_turn_heals() {
     for prompt in [A_OTHER, B_OTHER] {
         let mut run = Run::with_wrong_guess();

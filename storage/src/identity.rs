@@ -327,4 +327,15 @@ mod tests {
         let unsorted = Promise { cluster_id: 1, members: vec![member("b", 2), member("a", 1)] };
         assert!(matches!(unsorted.make(&path), Err(IdentityError::InvalidMembers { .. })));
     }
+
+    #[test]
+    fn an_unreadable_promise_is_not_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("promise");
+        for bytes in [b"garbage".to_vec(), codec::encode(PROMISE_MAGIC, VERSION + 1, &promise(5)).unwrap()] {
+            std::fs::write(&path, &bytes).unwrap();
+            assert!(matches!(promise(6).make(&path), Err(IdentityError::Unreadable { .. })));
+            assert_eq!(std::fs::read(&path).unwrap(), bytes);
+        }
+    }
 }

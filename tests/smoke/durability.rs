@@ -1,9 +1,10 @@
 //! A node promises only what it has synced. The tests intercept the system calls of the executable.
 
-use crate::{CHAINS, OBSERVATION};
+use crate::{CHAINS, OBSERVATION, assert_complete_and_writable, filled_cluster};
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
-use prefixd_harness::cluster::{Cluster, Node, channel};
+use prefixd_harness::cluster::{Cluster, Node, channel, hex};
+use prefixd_harness::command_line::{Output, prefixd_with};
 use prefixd_harness::in_process::{eviction, lookup, update};
 use prefixd_harness::options::seeded_rng;
 use prefixd_harness::producer::{Producer, committed};
@@ -155,4 +156,42 @@ async fn a_failed_sync_is_not_repeated() {
         node.wait_failure().await;
         assert!(error.has_happened() && node.log().contains("the log store failed"), "{}", node.log());
     }
+}
+
+/// Runs a command on the data directory of a stopped node, and then drops all writes that it hasn't synced.
+pub(crate) async fn run_before_power_loss(node: &mut Node, args: &[&str]) -> Output {
+    let (_, mut rng) = seeded_rng();
+    let disk = UnsyncedWrites::install(node);
+    let env = std::mem::take(&mut node.env);
+    let variables: Vec<_> = env.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+    let output = prefixd_with(&variables, &[args, &["--data-dir", node.data_dir.to_str().unwrap()]].concat()).await;
+    assert!(output.succeeded, "{}", output.text());
+    disk.drop_writes(Loss::All, &mut rng);
+    output
+}
+
+#[tokio::test]
+async fn a_recovery_survives_a_power_loss() {
+    let (mut cluster, producer) = filled_cluster(3).await;
+    cluster.nodes[0].stop_cleanly().await;
+    cluster.kill_all();
+    let peers = cluster.nodes[0].peers.join(",");
+    let args = ["recover", "--peers", &peers, "--lost=n1,n2", "--yes", "--json"];
+    let recovered = run_before_power_loss(&mut cluster.nodes[0], &args).await.json();
+    cluster.nodes[0].start();
+    assert_eq!(recovered["cluster_id"], hex(&cluster.wait_ready().await[0].cluster_id));
+    assert_complete_and_writable(&cluster, &producer, 0).await;
+}
+
+#[tokio::test]
+async fn no_cluster_is_created_before_the_promises_are_synced() {
+    let mut cluster = Cluster::new(3, &[]);
+    for node in &mut cluster.nodes {
+        FsyncStall::install(node, "promise.tmp").begin();
+    }
+    cluster.start_all();
+    let find_file = |name: &str| cluster.nodes.iter().position(|node| node.data_dir.join(name).exists());
+    cluster.wait("a promise", async || find_file("promise.tmp").ok_or("none is being written")).await;
+    assert!(timeout(OBSERVATION, cluster.any_leader()).await.is_err());
+    assert_eq!(find_file("promise"), None);
 }

@@ -9,7 +9,7 @@ mod lookups;
 mod rights;
 
 use prefixd_harness::cluster::{Cluster, WAIT_LIMIT};
-use prefixd_harness::command_line::{ctl, ctl_ok, prefixd};
+use prefixd_harness::command_line::{ctl, ctl_ok};
 use prefixd_harness::http::{has_policies_for, policies_for, push_policies};
 use prefixd_harness::producer::Producer;
 use prefixd_net::http_client::HttpClient;
@@ -100,9 +100,7 @@ async fn a_restored_backup_has_the_reports() {
     old.kill_all();
 
     let mut new = Cluster::new(1, &[]);
-    let data_dir = new.nodes[0].data_dir.display().to_string();
-    let restored = prefixd(&["restore", &file, "--data-dir", &data_dir, "--node-name", "n0"]).await;
-    assert!(restored.succeeded, "{}", restored.text());
+    durability::run_before_power_loss(&mut new.nodes[0], &["restore", &file, "--node-name", "n0"]).await;
     new.start().await;
     assert_complete_and_writable(&new, &producer, 0).await;
 }

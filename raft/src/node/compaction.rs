@@ -27,8 +27,8 @@ pub(super) async fn run(storage: Arc<Storage>) {
         let applied_bytes = context.state.published.summary().applied_bytes;
         schedule.observe_snapshot(start_index, applied_bytes);
 
-        let due_bytes = storage.snapshots.latest().map_or(0, |latest| latest.disk_bytes()).max(SNAPSHOT_LOG_BYTES);
-        let growth = (applied_bytes - schedule.bytes_at_snapshot) as f64 / due_bytes as f64;
+        let snapshot_bytes = storage.snapshots.latest().map_or(0, |latest| latest.disk_bytes());
+        let growth = schedule.growth(applied_bytes, snapshot_bytes);
         storage.log_growth.set(growth);
         let new_entries = context.state.published.applied_index().saturating_sub(start_index);
         let has_many_entries = context.config.limits.snapshot_log_entries.is_some_and(|max| new_entries >= max);
@@ -64,6 +64,12 @@ struct PendingSnapshot {
 }
 
 impl Schedule {
+    /// The growth of the log since the latest snapshot, whose size is `snapshot_bytes`. The next one is due at 1.
+    fn growth(&self, applied_bytes: u64, snapshot_bytes: u64) -> f64 {
+        let due_bytes = snapshot_bytes.max(SNAPSHOT_LOG_BYTES);
+        (applied_bytes - self.bytes_at_snapshot) as f64 / due_bytes as f64
+    }
+
     /// Measures the growth anew if the snapshot at `index` is new. A snapshot from the leader has no trigger.
     fn observe_snapshot(&mut self, index: u64, applied_bytes: u64) {
         if index != self.start_index {
@@ -98,5 +104,24 @@ async fn purge_log(storage: &Storage, raft: Raft) {
         && let Err(error) = raft.trigger().purge_log(up_to).await
     {
         tracing::warn!(%error, up_to, "could not trigger a purge of the log");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_is_due_when_the_log_has_grown_by_the_size_of_the_previous_one() {
+        let pending = Some(PendingSnapshot { bytes_at_first_trigger: 500, last_triggered_at: Instant::now() });
+        let mut schedule = Schedule { start_index: 0, bytes_at_snapshot: 0, pending };
+        // The growth counts from the trigger, or from the arrival of a snapshot from the leader.
+        for (index, applied_bytes, start_bytes) in [(7, 600, 500), (7, 700, 500), (9, 800, 800)] {
+            schedule.observe_snapshot(index, applied_bytes);
+            for (snapshot_bytes, due_bytes) in [(0, 128 << 20), (1 << 20, 128 << 20), (5 << 30, 5 << 30)] {
+                assert!(schedule.growth(start_bytes + due_bytes - 1, snapshot_bytes) < 1.0);
+                assert!(schedule.growth(start_bytes + due_bytes, snapshot_bytes) >= 1.0);
+            }
+        }
     }
 }

@@ -87,3 +87,41 @@ impl ChangeHistory {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::suite::empty_update;
+    use prefixd_index::Index;
+    use prefixd_index::command::{Batch, Command, StampedCommand};
+    use prefixd_index::delta::{Chain, Delta, EntryGroup, Update};
+
+    const BLOCKS: usize = 1_000;
+
+    /// Returns the changes of a report with [`BLOCKS`] blocks.
+    fn changes() -> RecordedChanges {
+        let hashes: Vec<[u8; 8]> = (0..BLOCKS as u64).map(u64::to_be_bytes).collect();
+        let chain = Chain::pack(&hashes, &[16; BLOCKS]);
+        let entries = vec![EntryGroup { adapter: "".into(), tier: 1, chain, singles: Default::default() }];
+        let deltas = vec![Delta::Update(Update { entries, ..empty_update("r") })];
+        let command = Command::Deltas(vec![Batch { session: 1, sequence: 1, deltas }]);
+        let mut index = Index::new(1);
+        index.apply(1, &StampedCommand { stamp_us: 1_000_000, command });
+        index.take_changes()
+    }
+
+    #[test]
+    fn keeps_the_latest_changes_within_both_limits_and_names_the_gap() {
+        let one = changes();
+        for (max_bytes, kept) in [(0, 1), (3 * one.estimated_bytes(), 3), (usize::MAX, MAX_CHANGES / one.len())] {
+            let history = ChangeHistory::new(max_bytes);
+            for index in 1..=kept + 2 {
+                history.push(index as u64, changes());
+            }
+            let page = history.since(2, usize::MAX);
+            assert_eq!((page.missing_until, page.entries.len()), (Some(2), kept));
+            let page = history.since(3, 1);
+            assert_eq!((page.missing_until, page.entries.len(), page.entries[0].index), (None, 1, 3));
+        }
+    }
+}

@@ -97,3 +97,32 @@ impl StoredManifest {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refuses_changed_files_and_a_later_version() {
+        let dir = tempfile::tempdir().unwrap();
+        let database = dir.path().join(SLED_DIR_NAME);
+        fs::create_dir(&database).unwrap();
+        let mut content = vec![0_u8; 300 << 10];
+        fs::write(database.join("db"), &content).unwrap();
+        let manifest =
+            SnapshotManifest { cluster_id: 1, last: None, membership: Vec::new(), records: 0, digest: 0, time_us: 0 };
+        let files = checksum_files(&database).unwrap();
+        let stored = StoredManifest { manifest, stream_bytes: 0, stream_checksum: 0, files };
+        assert_eq!(stored.disk_bytes(), 300 << 10);
+
+        fs::write(database.join("stray"), "unverified").unwrap();
+        stored.clean_and_verify_files(dir.path()).unwrap();
+        assert!(!database.join("stray").exists());
+        *content.last_mut().unwrap() = 1;
+        fs::write(database.join("db"), &content).unwrap();
+        assert!(stored.clean_and_verify_files(dir.path()).is_err());
+
+        fs::write(dir.path().join(MANIFEST_FILE_NAME), codec::encode(MAGIC, VERSION + 1, &stored).unwrap()).unwrap();
+        assert!(matches!(StoredManifest::read(dir.path()), Err(SnapshotError::Manifest { .. })));
+    }
+}

@@ -3,11 +3,14 @@
 use super::*;
 use crate::Node;
 use crate::consensus::peer_link::Network;
-use crate::suite::{config, ready, report_entry};
+use crate::election::task::Voter;
+use crate::suite::{config, eventually, ready, report_entry};
 use crate::transport::channels::Dialer;
 use crate::transport::peer_identity::PeerIdentity;
 use crate::types::{Entry, MemberNode, Payload, RaftVote, log_id};
+use crate::write::error::{ProposeError, SubmitError};
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
+use prefixd_index::command::Command;
 use prefixd_storage::{LogPos, SnapshotStore};
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -159,5 +162,34 @@ async fn rejects_a_leader_that_lacks_an_applied_entry() {
         assert!(error.message().contains("lacks the committed log entry"), "{case}: {error}");
     }
     assert!(!node.inner.context.untrusted_disk.initialized(), "only a member can discredit the disk");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_low_disk_accepts_heartbeats_but_no_entries_snapshots_or_proposals() {
+    let disk = tempfile::tempdir().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let addr = listener.local_addr().unwrap().to_string();
+    let mut config = config(disk.path());
+    config.limits.disk_reserve_bytes = Some(u64::MAX);
+    let node = Node::start(config, listener).await.unwrap();
+    let context = &node.inner.context;
+    eventually("a cluster", || context.raft().is_some() && !context.members().is_empty()).await;
+    eventually("a low disk", || context.disk_space.is_low()).await;
+    assert!(!Voter::has_disk_space(&*node.inner));
+    let dispatcher = &node.inner.write.dispatcher;
+    assert!(matches!(dispatcher.check_local(), Err(SubmitError::NoDiskSpace(_))));
+    let proposed = dispatcher.propose_as_leader(Command::Audit, 1).await;
+    assert!(matches!(proposed, Err(ProposeError::Submit(SubmitError::NoDiskSpace(_)))));
+
+    let own = context.raft_identity().unwrap();
+    let dialer = Dialer::new(&[], None);
+    let mut client = dialer.node_client(&addr, Purpose::Raft).unwrap();
+    let append = || append_to_wire(&own, own.node_id, &rpc(0, 0)).unwrap();
+    assert_eq!(client.append_entries(append()).await.unwrap_err().code(), Code::ResourceExhausted);
+    let head = Some(wire::SnapshotHead { header: append().header, vote: append().vote, ..Default::default() });
+    let chunks = stream::iter([wire::SnapshotChunk { head, records: Vec::new() }]);
+    assert_eq!(client.install_snapshot(chunks).await.unwrap_err().code(), Code::ResourceExhausted);
+    client.append_entries(wire::AppendEntriesRequest { entries: Vec::new(), ..append() }).await.unwrap();
     node.stop().await;
 }

@@ -326,3 +326,25 @@ fn describes_fault_tolerance() {
     assert_eq!(describe_fault_tolerance(3), "3 voters now; the cluster tolerates the loss of 1");
     assert_eq!(describe_fault_tolerance(5), "5 voters now; the cluster tolerates the loss of 2");
 }
+
+#[test]
+fn a_member_with_a_low_disk_becomes_neither_a_voter_nor_the_leader() {
+    let members = members("a1 b2 c3?");
+    let matched = (1..=3).map(|id| (id, LAST)).collect();
+    let view = LeaderView {
+        cluster_id: CLUSTER,
+        leader: 1,
+        members: &members,
+        is_changing: false,
+        reachable: &[1, 2, 3],
+        low_on_space: &[2, 3],
+        matched: &matched,
+        last_log_index: LAST,
+        max_lag: MAX_LAG,
+        feature_level: 2,
+    };
+    assert_eq!(view.successor(&[]), None);
+    for change in [ResolvedChange::TransferLeader(Some("b".into())), ResolvedChange::Promote("c".into())] {
+        assert!(matches!(decide_change(&view, &change), Err(Refusal::LowOnSpace { .. })), "{change:?}");
+    }
+}

@@ -93,6 +93,8 @@ async fn rejects_truncated_foreign_and_altered_snapshots() {
     other.digest ^= 1;
     let other = codec::encode(MANIFEST_MAGIC, MANIFEST_VERSION, &other).unwrap();
     assert!(refused(CLUSTER, &other, whole.clone()).await.contains("digest"));
+    let later = codec::encode(MANIFEST_MAGIC, MANIFEST_VERSION + 1, sent.0.manifest()).unwrap();
+    assert_ne!(refused(CLUSTER, &later, whole.clone()).await, "");
     let mut doubled = whole.clone();
     let records = &mut doubled[0].as_mut().unwrap().records;
     let (first, last) = (records[0].clone(), records.len() - 1);

@@ -253,7 +253,8 @@ fn encode_strings(tag: u8, strings: &[&str]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::{EngineInfo, ReplicaId};
+    use crate::engine::{DisplacedEngine, EngineInfo, ReplicaId};
+    use crate::overrides::EngineOverride;
     use crate::policy::Strategy;
     use std::collections::BTreeSet;
 
@@ -299,7 +300,10 @@ mod tests {
             Registration { number: 1, cluster_id: 1, id, is_new_cache: false, info: EngineInfo::default() };
         let mut registered = RegisteredEngine { registration, epoch: 1, registered_us: 1, displaced: None };
         let mut state = EngineState::default();
-        let changes: [fn(&mut RegisteredEngine, &mut EngineState); 20] = [
+        let changes: [fn(&mut RegisteredEngine, &mut EngineState); 23] = [
+            |engine, _| engine.displaced = Some(DisplacedEngine { address: "x".into(), at_us: 0 }),
+            |engine, _| engine.displaced = Some(DisplacedEngine { address: "x".into(), at_us: 1 }),
+            |engine, _| engine.registration.info.is_from_node = true,
             |engine, _| engine.epoch += 1,
             |engine, _| engine.registered_us += 1,
             |engine, _| engine.registration.number += 1,
@@ -339,6 +343,31 @@ mod tests {
         }
         for (tenant, weight) in [("t", 1), ("x", 1), ("t", 2)] {
             assert!(digests.insert(weights(&EntryWeights([(tenant.to_owned(), weight)].into()))));
+        }
+    }
+
+    #[test]
+    fn covers_each_field_of_the_overrides() {
+        let row = EngineOverride { tenant: "t".into(), engine: "e".into(), since_us: 0, action: Action::Remove };
+        let mut set = EngineOverrides { revision: 0, rows: vec![row; 2] };
+        let changes: [fn(&mut EngineOverrides); 12] = [
+            |set| set.revision = 1,
+            |set| set.revision = 2,
+            |set| set.rows[0].tenant.push('x'),
+            |set| set.rows[0].engine.push('x'),
+            |set| set.rows[0].since_us += 1,
+            |set| set.rows[1].action = Action::Drain { deadline_us: 0 },
+            |set| set.rows[1].action = Action::Drain { deadline_us: 1 },
+            |set| set.rows[1].action = Action::Add { pool: String::new() },
+            |set| set.rows[1].action = Action::Add { pool: "x".into() },
+            |set| set.rows[1].action = Action::SetRole { role: String::new() },
+            |set| set.rows[1].action = Action::SetRole { role: "x".into() },
+            |set| set.rows.clear(),
+        ];
+        let mut digests = BTreeSet::from([0]);
+        for (number, change) in changes.into_iter().enumerate() {
+            change(&mut set);
+            assert!(digests.insert(overrides(&set)), "change {number}");
         }
     }
 }

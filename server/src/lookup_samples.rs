@@ -128,3 +128,30 @@ impl LookupSamples {
         findings.values().map(|(finding, _)| finding.clone()).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rate_the_queue_and_the_names_of_samples_are_bounded() {
+        let samples = LookupSamples::default();
+        let claims = |now_us: u64| (0..100).filter(|_| samples.try_claim(now_us)).count();
+        assert_eq!([60_000_000, 60_049_999, 60_050_000].map(claims), [11, 0, 1]);
+
+        let names = |name: &str| LookupNames {
+            tenant: name.into(),
+            model: name.into(),
+            scheme: name.into(),
+            adapter: name.into(),
+        };
+        let kept = "x".repeat(MAX_ID_BYTES - 1);
+        let long = names(&format!("{kept}é"));
+        for _ in 0..100 {
+            samples.record(Sample::new(&long.request(), 1, None, PromptDepths::default()));
+        }
+        let queued = samples.take();
+        assert_eq!(queued.len(), 64);
+        assert_eq!(queued[0].names, names(&kept));
+    }
+}

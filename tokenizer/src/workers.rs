@@ -161,4 +161,15 @@ mod tests {
         let worker_id = TextWorkers::with_threads(1, 1).admit("a").unwrap().run(thread_id).await.unwrap();
         assert_ne!(worker_id, thread_id());
     }
+
+    #[test]
+    fn a_tenant_keeps_its_queue_until_its_last_slot_is_dropped() {
+        let workers = TextWorkers::with_threads(8, 1);
+        let first = workers.admit("a").unwrap();
+        drop(workers.admit("a").unwrap());
+        let last = workers.admit("a").unwrap();
+        assert!(Arc::ptr_eq(&first.queue_permits, &last.queue_permits));
+        drop((first, last));
+        assert!(workers.0.admitted.lock().queue_permits.is_empty());
+    }
 }

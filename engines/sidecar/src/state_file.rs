@@ -301,4 +301,34 @@ mod tests {
             assert_eq!(after_removals(saved.map), expected);
         }
     }
+
+    #[test]
+    fn saved_blocks_are_read_only_for_the_same_names_and_within_the_budget() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = |identity: &Identity, max_bytes: usize| StateFile::open(dir.path(), identity, max_bytes).unwrap();
+        let saved = Saved { started_at: None, position: Position::default(), map: hybrid_map() };
+        let path = open(&Identity::default(), MAX_BYTES).0.path;
+        fs::write(path, codec::encode(MAGIC, VERSION, &saved).unwrap()).unwrap();
+        let changes: [fn(&mut Identity); 4] = [
+            |identity| identity.tenant_id.push('x'),
+            |identity| identity.model_id.push('x'),
+            |identity| identity.replica.replica_id.push('x'),
+            |identity| identity.replica.hash_scheme.push('x'),
+        ];
+        for (number, change) in changes.into_iter().enumerate() {
+            let mut other = Identity::default();
+            change(&mut other);
+            assert!(open(&other, MAX_BYTES).1.is_none(), "change {number}");
+        }
+        assert!(open(&Identity::default(), MAX_BYTES).1.is_some());
+        assert!(open(&Identity::default(), 16).1.is_none());
+    }
+
+    #[test]
+    fn a_copy_cannot_leave_its_folder() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["../a.blocks", "a/a.blocks", "a.other"] {
+            assert!(store_copy(dir.path(), name, 0, &[]).is_err(), "{name}");
+        }
+    }
 }

@@ -306,4 +306,38 @@ mod tests {
         assert_eq!(socket.tcp_user_timeout()?, Some(limit));
         Ok(())
     }
+
+    #[tokio::test]
+    async fn lengths_and_counts_are_checked_before_more_is_read() {
+        let share = Arc::new(crate::budget::Budget::default()).share();
+        let header = |flags: u8, length: u64| [&[flags | LONG][..], &length.to_be_bytes()[..]].concat();
+        for (excess, expected) in [(0, ErrorKind::UnexpectedEof), (1, ErrorKind::InvalidData)] {
+            for bytes in [
+                header(MORE, (4 << 10) + excess),
+                header(COMMAND, (4 << 10) + excess),
+                header(0, (1 << 30) + excess),
+                short_frame(MORE, &[]).repeat(7 + excess as usize),
+            ] {
+                let error = read_message(&mut bytes.as_slice(), &share).await.unwrap_err();
+                assert_eq!(error.kind(), expected, "{bytes:?}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_skipped_payload_keeps_its_digest_and_spares_the_next_message() {
+        let share = Arc::new(crate::budget::Budget::new(0)).share();
+        let mut stream = &b"largenext"[..];
+        let (digest, payload) = read_payload(&mut stream, 5, &share).await.unwrap();
+        assert!(payload.is_none());
+        assert_eq!(digest, xxh3_64(b"large"));
+        assert_eq!(stream, b"next");
+    }
+
+    #[tokio::test]
+    async fn no_budget_admits_a_payload_above_64_mib() {
+        let share = Arc::new(crate::budget::Budget::new(1 << 40)).share();
+        assert!(share.reserve_message(64 << 20).await.is_some());
+        assert!(share.reserve_message((64 << 20) + 1).await.is_none());
+    }
 }

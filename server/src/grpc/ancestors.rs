@@ -237,6 +237,10 @@ fn find_in_prompts(prompts: &[RecentPrompt], orphan: &Orphan) -> Ancestors {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use prefixd_harness::in_process::{Server, wait_until};
+    use prefixd_index::LookupRequest;
+    use prefixd_index::command::Command;
+    use prefixd_index::engine::EngineInfo;
 
     #[test]
     fn only_one_prefix_may_fit() {
@@ -272,5 +276,54 @@ mod tests {
             merge(&mut merged, &[second]);
             assert_eq!(merged, [expected]);
         }
+    }
+
+    #[test]
+    fn too_many_comparisons_make_an_orphan_ambiguous() {
+        let prompt =
+            || RecentPrompt { adapter: "".into(), hashes: fingerprint::chain_of_contents(None, 0..1_026).collect() };
+        let mut prompts: Vec<_> = std::iter::repeat_with(prompt).take(1_024).collect();
+        // Only the first 1,024 blocks of an orphan are compared.
+        let orphan = Orphan { adapter_id: String::new(), content_hashes: (1..1_026).collect() };
+        assert_eq!(find_in_prompts(&prompts, &orphan).prefix_hashes, prompts[0].hashes[..1]);
+        prompts.push(prompt());
+        assert_eq!(find_in_prompts(&prompts, &orphan), AMBIGUOUS);
+    }
+
+    #[tokio::test]
+    async fn nothing_is_found_unless_a_running_peer_finishes() {
+        let server = Server::start().await;
+        let node = &server.running.node;
+        let id = ReplicaId { tenant: "t".into(), model: "m".into(), replica: "r".into() };
+        let info = EngineInfo { scheme: "vllm".into(), block_tokens: 1, ..EngineInfo::default() };
+        let engine = Registration { number: 1, cluster_id: node.cluster_id().unwrap(), id, is_new_cache: true, info };
+        assert!(node.propose(Command::RegisterEngine(Box::new(engine.clone()))).await.is_ok());
+        let peers = format!("prefixd={}", server.bound.node);
+        let _peer = Server::start_unready(&[("peers", &peers), ("node_name", "new"), ("bootstrap", "never")]).await;
+
+        let search = AncestorSearch::start(node.clone(), Arc::default(), Duration::from_secs(1));
+        search.lookups.subscribe(&engine, Instant::now());
+        let lookup = LookupRequest::<&[u8]> {
+            tenant: "t",
+            model: "m",
+            scheme: "vllm",
+            token_ids: &[1, 2, 3],
+            ..Default::default()
+        };
+        search.lookups.record(&lookup, Instant::now());
+        let orphans = vec![Orphan { adapter_id: String::new(), content_hashes: vec![fingerprint::content_hash(&[2])] }];
+        let request =
+            FindAncestorsRequest { tenant_id: "t".into(), model_id: "m".into(), replica_id: "r".into(), orphans };
+        let nothing = nothing_found(&request.orphans);
+        let peer_runs = || node.polled_members().members.iter().any(|peer| peer.name == "new" && peer.ready.is_some());
+        let is_found = async || peer_runs() && search.find(request.clone()).await != nothing && peer_runs();
+        wait_until("both nodes finish a search", is_found).await;
+
+        // Blocking this thread stalls the connection to the peer, while the search runs in virtual time.
+        let searching = std::thread::spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
+            runtime.unwrap().block_on(search.find(request))
+        });
+        assert_eq!(searching.join().unwrap(), nothing);
     }
 }

@@ -137,4 +137,34 @@ mod tests {
         let taken = methods.map(|method| budget.take_slots(method, Caller::Unknown));
         assert_eq!(taken.map(|slot| slot.is_some()), [true, true, false]);
     }
+
+    /// Returns how many charges the first caller gets, and how many all callers get together.
+    fn capacity<T>(charge: impl Fn(Caller) -> Option<T>) -> (usize, usize) {
+        let take_all = |port: u16| {
+            let caller = Caller::Connection(std::net::SocketAddr::from(([127, 0, 0, 1], port)));
+            (0..5_000).map_while(|_| charge(caller)).collect::<Vec<T>>()
+        };
+        let held: Vec<_> = (0..20).map(take_all).collect();
+        (held[0].len(), held.iter().map(Vec::len).sum())
+    }
+
+    #[test]
+    fn each_resource_is_limited_for_a_caller_and_for_the_node() {
+        let limits = FixedLimits { max_concurrent_calls: 64, ..FixedLimits::default() };
+        let budget = CallBudget::new(&limits, 1_600, Arc::default());
+        assert_eq!(capacity(|caller| budget.charge_response_stream(caller).ok()), (256, 1_024));
+        assert_eq!(capacity(|caller| budget.charge_message(caller, 100).ok()), (4, 8));
+        assert_eq!(capacity(|caller| budget.refusals.charge(caller, 1)), (2_048, 4_096));
+        assert_eq!(capacity(|caller| budget.listings.charge(caller, 1)), (4, 16));
+        assert_eq!(capacity(|caller| budget.long_lookups.charge(caller, 1)), (2, 4));
+        let calls = |method: Method| capacity(|caller| budget.take_slots(method, caller));
+        assert_eq!(calls(Method::Unknown), (256, 512));
+        assert_eq!(calls(Method::Reflection), (16, 32));
+        assert_eq!(calls(Method::StreamCacheEvents), (7, 14));
+        assert_eq!(calls(Method::StreamMetrics), (7, 14));
+        // Each of the 20 callers has two more of these calls.
+        assert_eq!(calls(Method::Health), (256 + 2, 512 + 40));
+        assert_eq!(calls(Method::PublishEvent), (28 + 2, 56 + 40));
+        assert_eq!(calls(Method::LookupRoute), (8 + 28 + 2, 64 + 40));
+    }
 }

@@ -136,3 +136,22 @@ fn is_small_report(deltas: &[Delta]) -> bool {
     }
     blocks <= MAX_EARLY_BLOCKS
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use prefixd_index::delta::Event;
+
+    #[test]
+    fn the_deltas_of_a_queued_report_count_together() {
+        let event = || Event {
+            kind: EventKind::PrefixEvicted { hash: vec![1], adapter: String::new() },
+            replica: "r".into(),
+            tenant: "t".into(),
+            model: "m".into(),
+        };
+        let deltas: Vec<_> = std::iter::repeat_with(event).map(Delta::Event).take(513).collect();
+        assert!(is_small_report(&deltas[1..]));
+        assert!(!is_small_report(&deltas));
+    }
+}

@@ -292,4 +292,12 @@ mod tests {
         assert_eq!(sizes.add(&last_message[..PREFIX_BYTES + 182]), 0);
         assert_eq!(sizes.peak_bytes, 182);
     }
+
+    #[tokio::test]
+    async fn at_most_64_kib_are_read_ahead() {
+        for (sent, kept) in [(64 << 10, 64 << 10), ((64 << 10) + 1, 0)] {
+            let body = read_ahead(Body::new(http_body_util::Full::new(Bytes::from(vec![0_u8; sent]))));
+            assert_eq!(body.collect().await.unwrap().to_bytes().len(), kept);
+        }
+    }
 }

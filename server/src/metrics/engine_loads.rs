@@ -98,3 +98,16 @@ pub(super) fn encode_unplaced(encoder: &mut DescriptorEncoder<'_>, shares: &Unpl
     let samples = shares.iter().map(|(labels, share)| (labels.pairs(), *share));
     gauges(encoder, "prefixd_replica_unplaced_blocks_ratio", help, samples)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_names_do_not_become_labels() {
+        let long = "x".repeat(257);
+        assert!(ReplicaLabels::new(&long[1..], &long[1..]).is_some());
+        assert!(ReplicaLabels::new(&long, "r").is_none());
+        assert!(ReplicaLabels::new("m", &long).is_none());
+    }
+}

@@ -238,3 +238,10 @@ fn the_documentation_lists_every_metric() {
         "not in docs/metrics.md: {missing:#?}\nnot in the code: {outdated:#?}"
     );
 }
+
+#[test]
+fn counts_a_model_with_a_long_name_as_other() {
+    let metrics = Arc::new(Metrics::default());
+    metrics.lookups.record(Some(&"x".repeat(MAX_LABEL_BYTES + 1)), MATCH, Duration::ZERO);
+    assert_eq!(label_values(&render(&metrics), "model"), BTreeSet::from(["m", OTHER]));
+}

@@ -136,3 +136,16 @@ async fn idle_streams_of_one_client_keep_nobody_out() {
     assert_eq!(code(head(held.remove(0).response).await.headers()), Some(Code::ResourceExhausted));
     server.stop().await;
 }
+
+#[tokio::test]
+async fn only_lookups_above_16_kib_are_charged() {
+    let server = Server::start().await;
+    let mut client = RawClient::connect(&server, 1 << 20).await;
+    let mut held = Vec::new();
+    for sent in [16_384, 16_385] {
+        let mut call = client.begin("LookupRoute").await;
+        call.body.send_data(partial_message(20_000, sent), false).unwrap();
+        held.push(call);
+    }
+    wait_until("only the longer lookup is charged", async || server.metric(HELD).await == Some(16_385.0)).await;
+}

@@ -159,3 +159,16 @@ async fn a_caller_reconnects_for_a_new_peer_and_keeps_its_stream_and_its_evictio
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_large_demotion_and_a_reset_wait_for_their_commit() {
+    let server = Server::start().await;
+    let mut client = server.client().await;
+    for tier in [wire::CacheTier::T1, wire::CacheTier::T2] {
+        let prefixes = (0..513).flat_map(|block| in_tier(&format!("{block:08}"), tier).prefixes).collect();
+        report(&mut client, wire::CacheStateUpdate { prefixes, ..update("large", 100) }).await;
+    }
+    let cleared = wire::CacheEvent { r#type: wire::cache_event::Type::AllCleared.into(), ..eviction("") };
+    client.publish_event(cleared).await.unwrap();
+    assert_eq!(early_acks(&server).await, 0.0);
+}

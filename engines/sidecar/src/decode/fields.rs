@@ -192,3 +192,29 @@ fn read_media(mut reader: Reader<'_>) -> ReadResult<ExtraKey> {
         _ => Ok(ExtraKey::Other),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_field_above_its_limit_is_malformed() {
+        const ARRAY: u8 = 0xdd;
+        const TEXT: u8 = 0xdb;
+        const NIL: u8 = 0xc0;
+        for (name, marker, element, limit) in [
+            ("block_hashes", ARRAY, 1, 1 << 20),
+            ("token_ids", ARRAY, 1, 4 << 20),
+            ("extra_keys", ARRAY, NIL, 1 << 18),
+            ("lora_name", TEXT, b'a', MAX_ID_BYTES),
+        ] {
+            let read = |length: usize| {
+                let bytes = [vec![marker], (length as u32).to_be_bytes().to_vec(), vec![element; length]].concat();
+                let mut fields = Fields::default();
+                read_field(&mut Reader::new(&bytes), name, &mut fields)
+            };
+            assert_eq!(read(limit.min(1 << 18)), Ok(()), "{name}");
+            assert_eq!(read(limit + 1), Err(DropReason::Malformed), "{name}");
+        }
+    }
+}

@@ -72,3 +72,30 @@ async fn a_live_message_waits_for_all_earlier_messages() {
     let exchanges: &[Exchange] = &[(0, &[0, END]), (0, &[0, 1, END]), (1, &[1, 2, 3, END])];
     assert_eq!(passed_on(exchanges, Some(3)).await, "0 Current 1 Current 2 3 Current");
 }
+
+#[tokio::test]
+async fn an_oversized_message_is_lost() {
+    assert_eq!(passed_on(&[(0, &[0, END])], Some(1)).await, "0 Current Lost");
+}
+
+#[tokio::test]
+async fn a_replay_that_lacks_the_last_message_reveals_a_restart() {
+    let exchanges: &[Exchange] = &[(0, &[0, END]), (0, &[END]), (0, &[0, 1, 2, END])];
+    assert_eq!(passed_on(exchanges, Some(2)).await, "0 Current Restarted 0 1 2 Current");
+}
+
+#[tokio::test]
+async fn without_a_replay_only_the_saved_blocks_of_the_same_process_are_kept() {
+    for is_same_process in [true, false] {
+        let sockets = Sockets { events: String::new(), replay: None };
+        let (updates, mut received) = mpsc::channel(64);
+        let share = Arc::new(Budget::default()).share();
+        let mut subscription = Subscription::new("r".into(), sockets, updates, Arc::default(), Arc::default(), share);
+        subscription.resume_after(Position::default(), is_same_process);
+        assert!(subscription.catch_up().await.is_ok());
+        if !is_same_process {
+            assert!(matches!(received.try_recv(), Ok(Received::Update(Update::Restarted))));
+        }
+        assert!(matches!(received.try_recv(), Ok(Received::Update(Update::Lost))));
+    }
+}

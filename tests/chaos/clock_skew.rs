@@ -122,7 +122,7 @@ async fn turn_off_for_an_hour(cluster: &mut Cluster, producers: &[Producer], clo
 async fn wrong_clocks_never_expire_entries_early() {
     let (seed, _) = seeded_rng();
     let mut cluster = Cluster::new(NODES as u32, &["--sweep-interval=1s"]);
-    let clocks: Vec<WallClock> = cluster.nodes.iter_mut().map(|node| WallClock::install(node)).collect();
+    let clocks: Vec<WallClock> = cluster.nodes.iter_mut().map(WallClock::install).collect();
     cluster.start().await;
     let policies = json!({"version": 7, "policies": [
         {"namespace": format!("tenant-{SHORT_LIVED}"), "evictionTTL": SHORT_TTL.as_nanos() as u64}
@@ -190,7 +190,7 @@ async fn reports_are_found_evicted_and_expired_after_all_clocks_were_wrong() {
     let ttl = Duration::from_secs(600);
     for (nodes, offset_s) in [(3, 2 * HOUR_S), (1, 2 * HOUR_S), (3, -2 * HOUR_S)] {
         let mut cluster = Cluster::new(nodes, &["--default-ttl=600s"]);
-        let clocks = Vec::from_iter(cluster.nodes.iter_mut().map(|node| WallClock::install(node)));
+        let clocks = Vec::from_iter(cluster.nodes.iter_mut().map(WallClock::install));
         clocks.iter().for_each(|clock| clock.set_offset(offset_s));
         cluster.start().await;
         report_with_age(&cluster, "first", Duration::ZERO).await;

@@ -18,8 +18,7 @@ const FLAGS: [&str; 3] = ["--snapshot-log-entries=300", "--keep-log-entries=50",
 /// A cluster whose unsynced writes can be dropped. `fsync` is a value of PREFIXD_SHIM_FSYNC.
 fn cluster_with_unsynced_writes(fsync: &str) -> (Cluster, Vec<UnsyncedWrites>) {
     let mut cluster = Cluster::new(NODES as u32, &FLAGS);
-    let install = |node| UnsyncedWrites::install(node);
-    let disks = cluster.nodes.iter_mut().map(install).collect();
+    let disks = cluster.nodes.iter_mut().map(UnsyncedWrites::install).collect();
     cluster.nodes.iter_mut().for_each(|node| node.env.push(("PREFIXD_SHIM_FSYNC".into(), fsync.into())));
     (cluster, disks)
 }

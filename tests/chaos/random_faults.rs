@@ -199,7 +199,7 @@ async fn random_faults_break_no_invariant() {
     let duration = seconds(60, 3_600);
     let flags = ["--snapshot-log-entries=200", "--keep-log-entries=50", "--sweep-interval=5s", NO_EXPIRY];
     let (mut cluster, proxy) = Cluster::with_proxy(NODES as u32, &flags, seed);
-    let clocks = cluster.nodes.iter_mut().map(|node| WallClock::install(node)).collect();
+    let clocks = cluster.nodes.iter_mut().map(WallClock::install).collect();
     let cluster_id = cluster.start().await[0].cluster_id.clone();
     let traffic = Traffic::start(&cluster);
     let mut run = Run { cluster, proxy, traffic, clocks, rng };

@@ -73,6 +73,7 @@ mod tests {
             outbox.publish(|| vec![0; 1 << 20].into());
             assert!(reading.next().await.is_some());
         }
+        assert_eq!(outbox.subscribers.lock().len(), 1, "only the reading subscriber is left");
         assert_eq!(stalled.count().await, 31, "the overhead leaves no room for the 32nd update");
     }
 }

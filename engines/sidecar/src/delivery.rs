@@ -395,3 +395,55 @@ async fn leave(cluster: &dyn Cluster, mut reporter: Reporter, call: Option<BoxFu
     };
     _ = tokio::time::timeout(LEAVE_TIMEOUT, last_calls).await;
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A cluster that answers reports slowly, and records whether each answered one was a leaving report.
+    #[derive(Default)]
+    struct SlowCluster(parking_lot::Mutex<Vec<bool>>);
+
+    impl Cluster for SlowCluster {
+        fn register(&self, _: RegisterRequest) -> BoxFuture<'_, Result<RegisterResponse, CallError>> {
+            std::future::pending().boxed()
+        }
+
+        fn report(&self, request: ReportRequest) -> BoxFuture<'_, Result<ReportResponse, CallError>> {
+            Box::pin(async move {
+                // A concurrent leaving report would overtake the other one.
+                if !request.leaving {
+                    tokio::time::sleep(LEAVE_TIMEOUT / 2).await;
+                }
+                self.0.lock().push(request.leaving);
+                Ok(ReportResponse::default())
+            })
+        }
+
+        fn heartbeat(&self, _: engine::HeartbeatRequest) -> BoxFuture<'_, Option<HeartbeatResponse>> {
+            std::future::pending().boxed()
+        }
+
+        fn find_ancestors(&self, _: FindAncestorsRequest) -> BoxFuture<'_, engine::FindAncestorsResponse> {
+            std::future::pending().boxed()
+        }
+
+        fn replaced<'a>(&'a self, _: &'a Identity) -> BoxFuture<'a, ()> {
+            std::future::pending().boxed()
+        }
+
+        fn has_successor(&self) -> bool {
+            false
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_leaving_report_waits_for_the_report_in_flight() {
+        let cluster = Arc::new(SlowCluster::default());
+        let mut reporter = Reporter::new(Identity::default(), Instant::now());
+        reporter.on_registered(&RegisterResponse { epoch: 1, period: 1, ..Default::default() });
+        let in_flight = report(cluster.clone(), ReportRequest::default(), Arc::default()).boxed();
+        leave(&*cluster, reporter, Some(in_flight)).await;
+        assert_eq!(*cluster.0.lock(), [false, true]);
+    }
+}

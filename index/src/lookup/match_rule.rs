@@ -67,3 +67,17 @@ pub(crate) fn of_slot(matches: &[Match], slot: u32) -> Option<Match> {
     let at = matches.binary_search_by_key(&slot, |found| found.slot).ok()?;
     Some(matches[at])
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_registered_engines_fall_back_to_their_leading_run() {
+        let unregistered = |slot, depth| Match { slot, coldness: 0, tokens: 0, depth, seen_us: 1 };
+        let registered = |slot, depth| Match { seen_us: period::REGISTERED | 1, ..unregistered(slot, depth) };
+        let mut matches = vec![registered(0, 5), unregistered(1, 5), registered(2, 5), unregistered(3, 5)];
+        replace_registered(&mut matches, &[registered(0, 2), unregistered(1, 2)]);
+        assert_eq!(matches, [registered(0, 2), unregistered(1, 5), unregistered(3, 5)]);
+    }
+}

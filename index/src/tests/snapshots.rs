@@ -284,3 +284,21 @@ fn a_loaded_index_evicts_the_same_entries_from_extended_chains() {
     }
     assert_eq!(original.digest(), loaded.digest());
 }
+
+#[test]
+fn a_loaded_index_expires_sessions_at_the_same_time() {
+    let ttl_us = ClusterMeta::default().session_ttl_us;
+    let sweep = |stamp_us| StampedCommand { stamp_us, command: Command::Sweep };
+    let mut original = Index::new(1);
+    apply(&mut original, 1, vec![chain_update("r", 1, 1)]);
+    original.apply(2, &sweep(ttl_us / 2));
+    let (digest, saved) = records(&mut original);
+    let mut loaded = load(saved, digest).unwrap();
+
+    for index in [&mut original, &mut loaded] {
+        index.apply(8, &sweep(ttl_us));
+        assert_eq!(index.totals().sessions, 1);
+        index.apply(9, &sweep(ttl_us + 2_000));
+        assert_eq!(index.totals().sessions, 0);
+    }
+}

@@ -149,3 +149,30 @@ async fn only_lookups_above_16_kib_are_charged() {
     }
     wait_until("only the longer lookup is charged", async || server.metric(HELD).await == Some(16_385.0)).await;
 }
+
+#[tokio::test]
+async fn short_lookups_are_answered_although_the_caller_has_used_up_its_bytes() {
+    let server = Server::start_with(&[("max_call_bytes", "256KiB"), ("max_message_bytes", "128KiB")]).await;
+    let stats = |replica: usize| wire::CacheStateUpdate {
+        replica_id: format!("{replica:0100}"),
+        stats: Some(wire::ReplicaStats { hit_rate: 0.5, ..Default::default() }),
+        ..update("p", 100)
+    };
+    server.client().await.report_cache_state(tokio_stream::iter((0..700).map(stats))).await.unwrap();
+    // One unread answer takes more than the caller's share.
+    let mut client = RawClient::connect(&server, 1_000).await;
+    let mut unread = client.begin("GetCacheState").await;
+    unread.finish(&wire::GetCacheStateRequest { tenant_id: "t".into(), model_id: "m".into() });
+    let _held = head(unread.response).await;
+    for (bytes, is_refused) in [(100, false), (4_000, false), (16_000, false), (17_000, true)] {
+        let mut call = client.begin("LookupRoute").await;
+        call.finish(&wire::LookupRouteRequest {
+            model_id: "other".into(),
+            prompt_text: "x".repeat(bytes),
+            ..lookup("p")
+        });
+        head(call.response).await;
+        let rejected = server.metric("prefixd_grpc_call_bytes_rejected_total").await;
+        assert_eq!(rejected > Some(0.0), is_refused, "{bytes} bytes");
+    }
+}

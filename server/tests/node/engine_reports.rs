@@ -348,4 +348,28 @@ async fn all_nodes_learn_what_an_engine_lacks_and_search_their_lookups_for_it() 
         client.find_ancestors(search(1)).await.unwrap().into_inner().ancestors[0].ambiguous
     })
     .await;
+
+    peer.stop().await;
+    wait_until("the search continues without the stopped peer", async || {
+        matched(&server, prompt(1)).await;
+        client.find_ancestors(search(1)).await.unwrap().into_inner().ancestors[0] == found.ancestors[0]
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn no_report_is_accepted_if_its_write_fails() {
+    let server = Server::start().await;
+    let mut sidecar = Sidecar::register(&server, 1, true).await;
+    assert_eq!(sidecar.report(&["a"], &[]).await, ReportResult::Accepted);
+    // Only Raft stops, so the gRPC port still takes reports.
+    server.running.node.stop().await;
+    for request in [
+        api::ReportRequest { removed: Vec::new(), ..sidecar.next(&["b"], &[]) },
+        sidecar.next(&[], &["a"]),
+        sidecar.next(&["b"], &["a"]),
+        api::ReportRequest { cleared: true, ..sidecar.next(&[], &[]) },
+    ] {
+        assert_eq!(sidecar.client.report(request).await.unwrap_err().code(), Code::Unavailable);
+    }
 }

@@ -214,3 +214,19 @@ fn defect_error(dir: &Path, name: &str, defect: LogDefect) -> OpenError {
 fn io_failure(operation: impl Into<String>, error: &io::Error) -> OpenError {
     OpenError::Failed(StorageFailure::io(operation, error))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refuses_a_log_that_lacks_any_witnessed_append() {
+        let row =
+            |seq| StateRow { seq, first: Some(1), last: Some(LogPos { term: 1, index: seq }), ..StateRow::initial(1) };
+        for seq in 1..5 {
+            let checked = check_against_witness(&row(seq), &row(5));
+            assert!(matches!(checked, Err(LogDefect::BehindWitness { .. })), "{seq} of 5 appends");
+            assert!(check_against_witness(&row(4), &row(seq)).is_ok(), "the witness may lag");
+        }
+    }
+}

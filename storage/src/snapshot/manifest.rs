@@ -107,13 +107,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let database = dir.path().join(SLED_DIR_NAME);
         fs::create_dir(&database).unwrap();
-        let mut content = vec![0_u8; 300 << 10];
+        let mut content = vec![0_u8; 9_000_000];
         fs::write(database.join("db"), &content).unwrap();
         let manifest =
             SnapshotManifest { cluster_id: 1, last: None, membership: Vec::new(), records: 0, digest: 0, time_us: 0 };
         let files = checksum_files(&database).unwrap();
         let stored = StoredManifest { manifest, stream_bytes: 0, stream_checksum: 0, files };
-        assert_eq!(stored.disk_bytes(), 300 << 10);
+        assert_eq!(stored.disk_bytes(), content.len() as u64);
 
         fs::write(database.join("stray"), "unverified").unwrap();
         stored.clean_and_verify_files(dir.path()).unwrap();

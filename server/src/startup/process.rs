@@ -412,7 +412,7 @@ fn watch_stop_signals() -> std::io::Result<CancellationToken> {
 }
 
 /// Raises the limit of open files to the hard limit. The usual 1,024 are enough for a few hundred callers only.
-fn raise_file_limit() {
+pub fn raise_file_limit() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
         tracing::debug!(%error, "can't raise the limit of open files");

@@ -58,6 +58,7 @@ impl Server {
 
     /// Starts a node without waiting until it is ready. The extension runs if `flags` has one of its settings.
     pub async fn launch(flags: &[(&str, &str)], limits: FixedLimits, extension: Option<NodeExtension>) -> Self {
+        prefixd_server::startup::process::raise_file_limit();
         let dir = tempfile::tempdir().unwrap();
         let mut args = ServeArgs { extension: extension.map(|extension| extension.settings), ..ServeArgs::default() };
         let mut set = |key: &str, text: &str| drop(args.overrides.flags.insert(key.into(), text.into()));

@@ -225,8 +225,9 @@ async fn run_phase(cluster: &Cluster, honest: &Producer, calls: fn(u64) -> Vec<C
                 break;
             }
             let sent = Instant::now();
-            match reporter.report(&mut reporting, of).await {
-                Ok(()) => reports.push(sent.elapsed()),
+            // Only the time of these reports counts. New chains would exceed the tenant's quota.
+            match reporting.report_cache_state(tokio_stream::once(reporter.update(of))).await {
+                Ok(_) => reports.push(sent.elapsed()),
                 // A busy machine may cost the cluster its leader for a moment.
                 Err(error) => assert!(matches!(error.code(), Code::Unavailable | Code::ResourceExhausted), "{error}"),
             }

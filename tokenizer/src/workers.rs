@@ -148,8 +148,10 @@ mod tests {
     async fn work_that_was_given_up_counts_until_it_ends() {
         let workers = TextWorkers::with_threads(1, 1);
         let (end, ended) = std::sync::mpsc::channel::<()>();
-        let mut work = Box::pin(workers.admit("a").unwrap().run(move || ended.recv()));
+        let (start, started) = tokio::sync::oneshot::channel();
+        let mut work = Box::pin(workers.admit("a").unwrap().run(move || (start.send(()), ended.recv())));
         assert!(futures::poll!(&mut work).is_pending());
+        started.await.unwrap();
         drop(work);
         assert!(workers.admit("a").is_none());
         drop(end);

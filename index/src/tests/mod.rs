@@ -7,6 +7,7 @@ mod commands;
 mod damage;
 mod deferred_evictions;
 mod engines;
+mod expiry;
 mod explain;
 mod listing;
 mod memory;

@@ -151,6 +151,15 @@ fn drops_updates_and_events_with_invalid_ids() {
 }
 
 #[test]
+fn drops_the_entries_that_inherit_an_invalid_adapter() {
+    let mut drops = DropCounts::default();
+    let mut sent = message(vec![exact_entry("p", 1), exact_entry("q", 1)]);
+    sent.adapter_id = "a".repeat(1_025);
+    assert_eq!(update(sent, &mut drops), None);
+    assert_eq!(drops.iter().collect::<Vec<_>>(), [(DropReason::IdTooLong, 2)]);
+}
+
+#[test]
 fn keeps_the_stats_of_an_update_with_an_invalid_scheme() {
     for (scheme, reason) in [(String::new(), DropReason::EmptyScheme), ("s".repeat(1_025), DropReason::IdTooLong)] {
         let mut drops = DropCounts::default();

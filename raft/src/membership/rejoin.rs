@@ -116,5 +116,7 @@ mod tests {
         assert!(!is_replaced(FIRST, view(3, RECOVERED, 3)));
         assert!(!is_replaced(FIRST, view(2, FOREIGN, 2)));
         assert!(!is_replaced(RECOVERED, view(2, FIRST, 2)));
+        // A recovery has dropped the other members, so a later recovery of one of them wins.
+        assert!(is_replaced(RECOVERED, view(3, RECOVERED | 1 << 41, 3)));
     }
 }

@@ -179,6 +179,13 @@ mod tests {
     }
 
     #[test]
+    fn limits_the_number_of_tokens() {
+        let content: String = (0..=MAX_TOKENS).map(|number| format!("token-{number} t\n")).collect();
+        let result = KeysByToken::parse(content.as_bytes());
+        assert!(matches!(result, Err(TokenFileError::TooManyTokensOrTenants { .. })));
+    }
+
+    #[test]
     fn a_key_has_a_weight_and_a_priority() {
         let keys = KeysByToken::parse(b"a t weight=3 priority=7\nb t").unwrap();
         let [a, b] = ["a", "b"].map(|token| keys.get(&token_hash(token)).unwrap());

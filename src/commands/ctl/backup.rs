@@ -188,7 +188,8 @@ mod tests {
         let metadata = first.metadata().unwrap();
         assert_eq!((metadata.permissions().mode() & 0o777, metadata.len()), (0o600, 0));
         (&first).write_all(b"half").unwrap();
-        drop(first);
+        // Closing the file doesn't suffice while another test forks, because the child process has a copy.
+        first.unlock().unwrap();
         assert_eq!(open_partial(&partial).unwrap().metadata().unwrap().len(), 0, "truncated");
     }
 }

@@ -288,3 +288,27 @@ async fn a_caller_behind_several_batches_of_removals_is_not_delayed() {
     assert!(began.elapsed() < QUEUED_INTERVAL, "a caller has waited for the interval");
     assert_eq!(sizes(&script), [1, 1, 1, 1]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn early_acknowledgments_leave_room_for_the_callers_that_wait() {
+    let max_pending_bytes = 8 * estimated_bytes(&delta("r"));
+    let queues =
+        IngestQueues::start(without_leader(), limits(max_pending_bytes), sessions(), &CancellationToken::new());
+    assert!(queues.try_submit_early(vec![delta("r"), delta("s")], Instant::now()).is_err(), "two replicas");
+    let accepted = std::iter::from_fn(|| submit_early(&queues)).take(8).count();
+    assert_eq!(accepted, 2);
+}
+
+#[test]
+fn a_settled_write_settles_no_later_write() {
+    let acks = EarlyAcks::default();
+    let open = |deltas: u64| acks.open(0, &vec![delta("r"); deltas as usize], Instant::now(), DefaultAck::Commit);
+    let first = open(1).unwrap();
+    let later = open(MAX_OPEN_BLOCKS - 1).unwrap();
+    let first_ack = first.ack;
+    acks.settle(vec![first]);
+    assert!(acks.is_settled(first_ack));
+    assert!(!acks.is_settled(later.ack));
+    assert!(open(2).is_none(), "the blocks of the later write still count");
+    assert_eq!(acks.count(), 2);
+}

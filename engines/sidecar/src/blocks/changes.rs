@@ -2,21 +2,26 @@
 //!
 //! The index evicts blocks by the [period](prefixd_index::period) of their last report. So a new block is reported
 //! together with its ancestors from earlier periods, which would otherwise be evicted before it.
+//!
+//! The index applies a block fastest if it follows its parent in the report. So blocks are reported in the order of
+//! their prompts, and new blocks after their parent, even if the index has that parent already.
 
-use super::block::{CHANGED, NO_TIER, REPEATED, Slot, Tier};
+use super::block::{CHANGED, NO_TIER, REPEATED, SYNTHETIC, Slot, Tier};
 use super::{BlockMap, slot_of};
+use std::collections::VecDeque;
 
 /// Number of the latest chains that are reported again after the index has dropped entries.
 const RECENT_CHAINS: usize = 256;
 
-/// Changes of an engine's cache. Each prefix has its latest state, and occurs once unless it has twins.
+/// Changes of an engine's cache. A prefix may occur several times, always with its latest state.
 #[derive(Debug, Default, Eq, PartialEq)]
 pub struct Changes {
     /// True if the cache was emptied before the other changes.
     pub cleared: bool,
     /// Adapter and hash of each prefix that no storage has any more.
     pub removed: Vec<(u16, u64)>,
-    /// Blocks that are new or in another tier now, and the blocks before them that weren't reported in this period.
+    /// Blocks that are new or in another tier now, the blocks before them that weren't reported in this period, and the
+    /// parents of new blocks.
     pub stored: Vec<Chain>,
 }
 
@@ -33,6 +38,15 @@ pub struct Chain {
     pub start_tokens: u32,
 }
 
+/// The blocks of a [`Chain`], while a report is assembled.
+struct Run {
+    tier: Tier,
+    /// In the order of the prompt; never empty.
+    slots: VecDeque<Slot>,
+    /// True if the index lacks the first block.
+    is_new: bool,
+}
+
 impl Changes {
     /// Number of prefixes.
     pub fn len(&self) -> usize {
@@ -46,7 +60,7 @@ impl Changes {
 }
 
 impl BlockMap {
-    /// Returns an upper limit of the number of prefixes in [`BlockMap::take_changes`].
+    /// Returns the number of changes that wait for [`BlockMap::take_changes`].
     pub fn changed(&self) -> usize {
         self.changed.len() + usize::from(self.cleared)
     }
@@ -60,7 +74,9 @@ impl BlockMap {
     pub fn take_changes(&mut self, max_bytes: usize) -> Changes {
         let mut changes = Changes { cleared: std::mem::take(&mut self.cleared), ..Changes::default() };
         let mut bytes = 0;
-        let mut last_stored = None;
+        let mut runs: Vec<Run> = Vec::new();
+        // Resume points are queued between the blocks of a prompt, and would split its run.
+        let mut markers: Vec<Run> = Vec::new();
         while bytes < max_bytes
             && let Some(slot) = self.changed.pop_front()
         {
@@ -73,45 +89,81 @@ impl BlockMap {
             let tier = self.twins.residency(block).tier;
             let adapter = block.adapter;
             if needs_report {
+                let is_new = block.reported == NO_TIER;
                 block.reported = tier;
                 block.period = self.period;
                 if tier == NO_TIER {
                     changes.removed.push((adapter, block.fingerprint));
-                } else {
-                    self.add_to_chains(&mut changes.stored, slot, tier, last_stored);
-                    last_stored = Some(slot);
-                    self.remember_end(slot);
+                } else if block.has(SYNTHETIC) {
+                    markers.push(Run { tier, slots: VecDeque::from([slot]), is_new });
+                } else if !runs.last_mut().is_some_and(|run| self.try_extend(run, slot, tier, is_new)) {
+                    runs.push(Run { tier, slots: VecDeque::from([slot]), is_new });
+                    // The run may begin with a repeated parent.
+                    bytes += self.entry_bytes(adapter);
                 }
                 bytes += self.entry_bytes(adapter);
             }
             self.forget(slot);
         }
+        for run in markers.into_iter().chain(runs) {
+            self.remember_end(&run);
+            changes.stored.push(self.chain_of(run));
+        }
         changes
     }
 
-    /// Appends a block to the last chain, which ends with `last_stored`, or else starts a new chain.
-    fn add_to_chains(&self, chains: &mut Vec<Chain>, slot: Slot, tier: Tier, last_stored: Option<Slot>) {
-        let block = &self.blocks[slot as usize];
-        if let Some(chain) = chains.last_mut()
-            && last_stored == Some(block.parent)
-            && chain.adapter == block.adapter
-            && chain.tier == tier
-        {
-            chain.hashes.push(block.fingerprint);
-            return;
+    /// Adds a block at either end of a run. Returns false if it belongs at neither. An engine offloads a prompt from its
+    /// end, and inferred blocks are queued in that order too.
+    fn try_extend(&self, run: &mut Run, slot: Slot, tier: Tier, is_new: bool) -> bool {
+        if run.tier != tier {
+            return false;
         }
-        let start_tokens = block.end_tokens.saturating_sub(self.block_size);
-        chains.push(Chain { adapter: block.adapter, tier, hashes: vec![block.fingerprint], start_tokens });
+        if run.slots.back() == Some(&self.blocks[slot as usize].parent) {
+            run.slots.push_back(slot);
+            return true;
+        }
+        if self.parent_of(run) == slot {
+            run.slots.push_front(slot);
+            run.is_new = is_new;
+            return true;
+        }
+        false
     }
 
-    /// Records a reported block as the end of a recent chain. It replaces its parent if that was the latest end.
-    fn remember_end(&mut self, slot: Slot) {
-        if self.recent_ends.back() == Some(&self.blocks[slot as usize].parent) {
+    fn parent_of(&self, run: &Run) -> Slot {
+        self.blocks[run.slots[0] as usize].parent
+    }
+
+    /// Converts a run, and puts the parent before new blocks if that changes nothing in the index.
+    fn chain_of(&self, mut run: Run) -> Chain {
+        let parent = self.parent_of(&run);
+        if run.is_new && self.is_reported_in(parent, run.tier) {
+            run.slots.push_front(parent);
+        }
+        let first = &self.blocks[run.slots[0] as usize];
+        Chain {
+            adapter: first.adapter,
+            tier: run.tier,
+            hashes: run.slots.iter().map(|slot| self.blocks[*slot as usize].fingerprint).collect(),
+            start_tokens: first.end_tokens.saturating_sub(self.block_size),
+        }
+    }
+
+    /// True if a block is in this tier, and was reported there.
+    fn is_reported_in(&self, slot: Slot, tier: Tier) -> bool {
+        let Some(block) = self.blocks.get(slot as usize) else { return false };
+        block.reported == tier && self.twins.residency(block).tier == tier
+    }
+
+    /// Records the last block of a run as the end of a recent chain. It replaces the run's parent if that was the
+    /// latest end.
+    fn remember_end(&mut self, run: &Run) {
+        if self.recent_ends.back() == Some(&self.parent_of(run)) {
             self.recent_ends.pop_back();
         } else if self.recent_ends.len() == RECENT_CHAINS {
             self.recent_ends.pop_front();
         }
-        self.recent_ends.push_back(slot);
+        self.recent_ends.extend(run.slots.back());
     }
 
     /// Reports the latest prompts again, and every other prompt with its next block, because the index has dropped

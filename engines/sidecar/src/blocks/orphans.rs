@@ -21,15 +21,21 @@ const MAX_BYTES: usize = 16 << 20;
 const NAME_BYTES: usize = 24;
 /// How often the nodes are asked about an event. They may still be tokenizing its prompt the first time.
 const MAX_ATTEMPTS: u8 = 3;
+/// Maximum number of probably decoded blocks in one search. A busy engine decodes hundreds of blocks in a second.
+const MAX_DECODED_ORPHANS: usize = 2;
+/// Number of probably decoded blocks that keep their attempt for a later search.
+const MAX_DUE_DECODED_EVENTS: usize = 16;
 
 /// Stored blocks whose parent is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Orphan {
-    /// The engine's name of the first block.
+    /// The engine's name of the event's first block.
     pub name: u64,
     /// Adapter; empty for the base model.
     pub adapter: String,
-    /// Content hashes of the first blocks.
+    /// Number of the event's blocks that precede those in `content_hashes`.
+    pub omitted_blocks: usize,
+    /// Content hashes of consecutive blocks.
     pub content_hashes: Vec<u64>,
 }
 
@@ -39,7 +45,32 @@ struct Pending {
     event: Stored,
     /// Events with more attempts left are asked about first.
     attempts_left: u8,
+    /// For a single block, the number of events since the event of its parent. The next turn of a conversation comes
+    /// later than the next block of an answer, so a longer pause is asked about first.
+    pause: u64,
     status: Status,
+}
+
+impl Pending {
+    /// True if the event is probably a block of an answer, which no lookup has.
+    fn is_probably_decoded(&self) -> bool {
+        self.status == Status::Waiting && self.event.hashes.len() == 1 && self.attempts_left == 1
+    }
+
+    /// Uses an attempt. Of a long event, the orphan has the last blocks, because the nodes find the end of a prompt
+    /// fastest. The second attempt has the first blocks instead, in case the lookup was shorter.
+    fn take_orphan(&mut self) -> Option<Orphan> {
+        let event = &self.event;
+        let is_second_attempt = self.attempts_left == MAX_ATTEMPTS - 1;
+        let omitted_blocks = if is_second_attempt { 0 } else { event.hashes.len().saturating_sub(MAX_ORPHAN_BLOCKS) };
+        self.attempts_left -= 1;
+        Some(Orphan {
+            name: *event.hashes.first()?,
+            adapter: if let Adapter::Named(name) = &event.adapter { name.clone() } else { String::new() },
+            omitted_blocks,
+            content_hashes: content_hashes(event).skip(omitted_blocks).take(MAX_ORPHAN_BLOCKS).collect(),
+        })
+    }
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -113,10 +144,12 @@ impl Orphans {
             self.remove(*name);
         }
         self.last_key += 1;
+        let parent_key = event.parent.and_then(|parent| self.by_name.get(&parent));
+        let pause = parent_key.filter(|_| event.hashes.len() == 1).map_or(0, |key| self.last_key - key);
         self.is_due |= attempts_left > 0;
         self.bytes += bytes;
         self.by_name.extend(event.hashes.iter().map(|name| (*name, self.last_key)));
-        self.events.insert(self.last_key, Pending { event: event.clone(), attempts_left, status });
+        self.events.insert(self.last_key, Pending { event: event.clone(), attempts_left, pause, status });
         while (self.events.len() > MAX_EVENTS || self.bytes > MAX_BYTES)
             && let Some(oldest) = self.events.keys().next().copied()
         {
@@ -181,6 +214,13 @@ fn content_hashes(event: &Stored) -> impl Iterator<Item = u64> {
     blocks.map_while(|(position, tokens)| content_hash(event, position, tokens))
 }
 
+/// Returns the part of `prefix` that precedes an event, if the rest consists of the event's first `blocks` blocks.
+fn strip_blocks<'a>(prefix: &'a [u64], event: &Stored, blocks: usize) -> Option<&'a [u64]> {
+    let (before, own) = prefix.split_at(prefix.len().checked_sub(blocks)?);
+    let expected = fingerprint::chain_of_contents(Some(*before.last()?), content_hashes(event).take(blocks));
+    expected.eq(own.iter().copied()).then_some(before)
+}
+
 impl BlockMap {
     /// Returns the next orphans to ask the nodes about. Call it again only after their answers have been adopted.
     pub fn take_orphans(&mut self) -> Vec<Orphan> {
@@ -189,17 +229,23 @@ impl BlockMap {
         }
         self.orphans.forget_finished_tests();
         let mut due: Vec<_> = self.orphans.events.values_mut().filter(|pending| pending.attempts_left > 0).collect();
-        due.sort_by_key(|pending| pending.attempts_left);
+        due.sort_by_key(|pending| (pending.attempts_left, pending.pause));
         let mut orphans = Vec::new();
-        for Pending { event, attempts_left, .. } in due.into_iter().rev().take(MAX_ORPHANS) {
-            *attempts_left -= 1;
-            let Some(&name) = event.hashes.first() else { continue };
-            let adapter = if let Adapter::Named(name) = &event.adapter { name.clone() } else { String::new() };
-            orphans.push(Orphan {
-                name,
-                adapter,
-                content_hashes: content_hashes(event).take(MAX_ORPHAN_BLOCKS).collect(),
-            });
+        let mut decoded_orphans = 0;
+        for pending in due.into_iter().rev() {
+            if orphans.len() == MAX_ORPHANS {
+                break;
+            }
+            if pending.is_probably_decoded() {
+                decoded_orphans += 1;
+                if decoded_orphans > MAX_DUE_DECODED_EVENTS {
+                    pending.attempts_left = 0;
+                }
+                if decoded_orphans > MAX_DECODED_ORPHANS {
+                    continue;
+                }
+            }
+            orphans.extend(pending.take_orphan());
         }
         self.orphans.is_due = !orphans.is_empty();
         orphans
@@ -225,9 +271,7 @@ impl BlockMap {
         pending.attempts_left = 0;
         let status = pending.status;
         let parent_name = pending.event.parent?;
-        if ancestors.is_empty() {
-            return None;
-        }
+        let ancestors = strip_blocks(ancestors, &pending.event, orphan.omitted_blocks)?;
         if let Some(parent) = self.find(parent_name) {
             self.vote_on_guess(parent, ancestors);
             return (status == Status::Waiting).then_some(());
@@ -250,13 +294,8 @@ impl BlockMap {
     ) -> Option<(u64, &'a [u64])> {
         while let Some(Pending { event: earlier, .. }) = self.orphans.waiting_parent(event) {
             let blocks = earlier.hashes.iter().position(|name| Some(*name) == event.parent)? + 1;
-            let (before, own) = ancestors.split_at(ancestors.len().checked_sub(blocks)?);
-            let expected = fingerprint::chain_of_contents(Some(*before.last()?), content_hashes(earlier).take(blocks));
-            if !expected.eq(own.iter().copied()) {
-                return None;
-            }
+            ancestors = strip_blocks(ancestors, earlier, blocks)?;
             event = earlier;
-            ancestors = before;
         }
         Some((event.parent?, ancestors))
     }
@@ -274,7 +313,11 @@ impl BlockMap {
             // Its blocks were counted as dropped when it arrived.
             _ = self.store_after(at, &event, 1);
             self.placement.recovered += event.hashes.len() as u64;
-            self.orphans.events.entry(key).and_modify(|pending| pending.status = Status::Placed);
+            let Some(pending) = self.orphans.events.get_mut(&key) else { continue };
+            if pending.is_probably_decoded() {
+                pending.attempts_left = 0;
+            }
+            pending.status = Status::Placed;
         }
     }
 

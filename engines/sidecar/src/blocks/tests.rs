@@ -1,3 +1,5 @@
+mod costs;
+
 use super::*;
 use crate::decode::{Attention, ExtraKey, Stored};
 use prefixd_index::fingerprint::{self, HYBRID_MARKER, resume_point};

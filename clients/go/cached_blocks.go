@@ -32,6 +32,11 @@ const (
 
 type blockKey struct{ adapter, hash string }
 
+// reportBytes returns the largest size of the block in a report.
+func (key blockKey) reportBytes() int {
+	return len(key.adapter) + len(key.hash) + blockOverheadBytes
+}
+
 type cachedBlock struct {
 	tokenCount int32
 	tier       inferencecache.CacheTier
@@ -178,17 +183,23 @@ func (b *cachedBlocks) report(now time.Time) *engine.ReportRequest {
 		request.Period = b.period
 	}
 	removed := map[string][][]byte{}
+	var previous blockKey
 	for size := 0; size < changesMaxBytes && len(b.queue) > 0; b.queue = b.queue[1:] {
 		key := b.queue[0]
 		delete(b.queued, key)
-		size += len(key.adapter) + len(key.hash) + blockOverheadBytes
-		if block := b.held[key]; block != nil {
-			update.Prefixes = append(update.Prefixes, &inferencecache.PrefixEntry{
-				AdapterId: key.adapter, PrefixHash: []byte(key.hash), TokenCount: block.tokenCount, Tier: block.tier,
-			})
-		} else {
+		size += key.reportBytes()
+		block := b.held[key]
+		if block == nil {
 			removed[key.adapter] = append(removed[key.adapter], []byte(key.hash))
+			continue
 		}
+		// The index applies a block fastest if it follows its parent.
+		if block.parent != previous && b.isReportedIn(block.parent, block.tier) {
+			size += block.parent.reportBytes()
+			update.Prefixes = append(update.Prefixes, b.entry(block.parent))
+		}
+		update.Prefixes = append(update.Prefixes, b.entry(key))
+		previous = key
 	}
 	for adapter, hashes := range removed {
 		request.Removed = append(request.Removed, &engine.RemovedPrefixes{AdapterId: adapter, PrefixHashes: hashes})
@@ -204,6 +215,19 @@ func (b *cachedBlocks) report(now time.Time) *engine.ReportRequest {
 		b.nextHeartbeat = now.Add(heartbeatInterval)
 	}
 	return request
+}
+
+// isReportedIn reports whether the engine holds a block in this tier, and has reported that.
+func (b *cachedBlocks) isReportedIn(key blockKey, tier inferencecache.CacheTier) bool {
+	block := b.held[key]
+	return block != nil && block.tier == tier && b.queued[key] == 0
+}
+
+func (b *cachedBlocks) entry(key blockKey) *inferencecache.PrefixEntry {
+	block := b.held[key]
+	return &inferencecache.PrefixEntry{
+		AdapterId: key.adapter, PrefixHash: []byte(key.hash), TokenCount: block.tokenCount, Tier: block.tier,
+	}
 }
 
 func (b *cachedBlocks) accepted(response *engine.ReportResponse, now time.Time) {
@@ -237,12 +261,16 @@ func (b *cachedBlocks) startRound(ends []blockKey) {
 	}
 }
 
-// queueChain queues a block and its ancestors, unless they were queued in this round.
+// queueChain queues a block and its ancestors in the order of their prompt, unless they were queued in this round.
 func (b *cachedBlocks) queueChain(key blockKey) {
+	var chain []blockKey
 	for block := b.held[key]; block != nil && block.round != b.round; block = b.held[key] {
 		block.round = b.round
-		b.queueBlock(key)
+		chain = append(chain, key)
 		key = block.parent
+	}
+	for _, key := range slices.Backward(chain) {
+		b.queueBlock(key)
 	}
 }
 

@@ -1,6 +1,7 @@
 package prefixd
 
 import (
+	"slices"
 	"testing"
 	"time"
 
@@ -25,7 +26,7 @@ func TestPromptsInUseAreRepeatedAfterALoss(t *testing.T) {
 	blocks.add(hashes[:2], BlockOptions{})
 	expect(2, 2)
 	blocks.add(hashes[2:], BlockOptions{StartTokens: 2, Parent: hashes[1]})
-	expect(1, 1)
+	expect(2, 1)
 	expect(0, 1)
 	expect(3, 3)
 	expect(0, 3)
@@ -34,17 +35,19 @@ func TestPromptsInUseAreRepeatedAfterALoss(t *testing.T) {
 func TestALargeCacheIsReportedInBatches(t *testing.T) {
 	blocks := newCachedBlocks("t", "m", &inferencecache.RegisteredReplica{BlockTokens: 1})
 	blocks.add(BlockHashes(make([]uint32, 30_000), 1), BlockOptions{})
-	reported := 0
+	reported := map[string]bool{}
 	for blocks.committed < blocks.changes {
 		report := blocks.report(time.Now())
 		if size := proto.Size(report); size > 256<<10 {
 			t.Fatalf("a report has %d bytes", size)
 		}
-		reported += len(report.Update.Prefixes)
+		for _, prefix := range report.Update.Prefixes {
+			reported[string(prefix.PrefixHash)] = true
+		}
 		blocks.accepted(&engine.ReportResponse{}, time.Now())
 	}
-	if reported != 30_000 {
-		t.Errorf("%d blocks were reported", reported)
+	if len(reported) != 30_000 {
+		t.Errorf("%d blocks were reported", len(reported))
 	}
 }
 
@@ -59,6 +62,34 @@ func TestARegistrationIsFollowedByTheValidBlocksInTheirOrder(t *testing.T) {
 	for position, prefix := range blocks.report(time.Now()).Update.Prefixes {
 		if int(prefix.TokenCount) != position+1 {
 			t.Fatalf("prefix %d is %v", position, prefix)
+		}
+	}
+}
+
+func TestABlockFollowsItsParentUnlessThatWouldChangeTheParent(t *testing.T) {
+	hashes := BlockHashes(make([]uint32, 4), 1)
+	offloaded := BlockOptions{Tier: inferencecache.CacheTier_CACHE_TIER_T2}
+	for _, test := range []struct {
+		change func(*cachedBlocks)
+		want   []int32
+	}{
+		{func(*cachedBlocks) {}, []int32{2, 3, 4}},
+		{func(blocks *cachedBlocks) { blocks.remove(hashes[1:2], "") }, []int32{3, 4}},
+		{func(blocks *cachedBlocks) { blocks.add(hashes[:2], offloaded) }, []int32{3, 4}},
+		{func(blocks *cachedBlocks) { blocks.startRound(nil) }, []int32{1, 2, 3, 4}},
+	} {
+		blocks := newCachedBlocks("t", "m", &inferencecache.RegisteredReplica{BlockTokens: 1})
+		blocks.add(hashes[:2], BlockOptions{})
+		blocks.report(time.Now())
+		test.change(blocks)
+		blocks.report(time.Now())
+		blocks.add(hashes[2:], BlockOptions{StartTokens: 2, Parent: hashes[1]})
+		var tokenCounts []int32
+		for _, prefix := range blocks.report(time.Now()).Update.Prefixes {
+			tokenCounts = append(tokenCounts, prefix.TokenCount)
+		}
+		if !slices.Equal(tokenCounts, test.want) {
+			t.Errorf("token counts %v, want %v", tokenCounts, test.want)
 		}
 	}
 }

@@ -1,5 +1,7 @@
 """What is reported when, without a cluster."""
 
+from collections.abc import Callable
+
 import prefixd
 from prefixd._cached_blocks import HEARTBEAT_S, CachedBlocks
 from prefixd._proto import engine_pb2 as engine_pb
@@ -109,7 +111,24 @@ def test_ancestors_are_reported_once_in_each_period() -> None:
     report = blocks.report(0)
     assert (report.period, sorted(added(report))) == (2, [(b"a", 16), (b"b", 32)])
     blocks.add("", [b"c"], 48, T1, b"b")
-    assert added(blocks.report(0)) == [(b"c", 48)]
+    assert added(blocks.report(0)) == [(b"b", 32), (b"c", 48)]
+
+
+def test_a_block_follows_its_parent_unless_that_would_change_the_parent() -> None:
+    cases: list[tuple[Callable[[CachedBlocks], None], list[int]]] = [
+        (lambda _: None, [32, 48, 64]),
+        (lambda blocks: blocks.remove("", [b"b"]), [48, 64]),
+        (lambda blocks: blocks.add("", [b"a", b"b"], 16, prefixd.CacheTier.T2), [48, 64]),
+        (lambda blocks: blocks.accepted(engine_pb.ReportResponse(period=2), 0), [16, 32, 48, 64]),
+    ]
+    for change, expected in cases:
+        blocks = registered()
+        blocks.add("", [b"a", b"b"], 16, T1)
+        blocks.report(0)
+        change(blocks)
+        blocks.report(0)
+        blocks.add("", [b"c", b"d"], 48, T1, b"b")
+        assert [token_count for _, token_count in added(blocks.report(0))] == expected
 
 
 def test_the_queue_is_bounded_while_the_cluster_is_away() -> None:

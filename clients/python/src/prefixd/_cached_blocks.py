@@ -12,8 +12,9 @@ from prefixd._proto import engine_pb2 as engine_pb
 from prefixd._proto import inferencecache_pb2 as pb
 from prefixd.results import CacheTier, ReplicaStats
 
-HEARTBEAT_S = 1.0
 _LOG = logging.getLogger("prefixd")
+
+HEARTBEAT_S = 1.0
 """Time between two reports without changes, which show that the engine is alive."""
 
 _CHANGES_MAX_BYTES = 128 << 10
@@ -132,11 +133,14 @@ class CachedBlocks:
         self._changed = OrderedDict.fromkeys(self._held, self.committed + 1)
 
     def _queue_chain(self, key: Key) -> None:
-        """Queues a block and its ancestors, unless they were queued in this round."""
+        """Queues a block and its ancestors in the order of their prompt, unless they were queued in this round."""
+        chain = []
         while (block := self._held.get(key)) is not None and block.round != self._round:
             block.round = self._round
-            self._change(key)
+            chain.append(key)
             key = block.parent
+        for queued in reversed(chain):
+            self._change(queued)
 
     def _start_round(self, ends: Iterable[Key]) -> None:
         self._round += 1
@@ -187,13 +191,20 @@ class CachedBlocks:
         )
         removed: dict[str, list[bytes]] = {}
         size = 0
+        previous: Key | None = None
         while self._changed and size < _CHANGES_MAX_BYTES:
             key, _ = self._changed.popitem(last=False)
-            if key in self._held:
-                self._add_entry(update, key)
-            else:
-                removed.setdefault(key[0], []).append(key[1])
             size += _size(key)
+            block = self._held.get(key)
+            if block is None:
+                removed.setdefault(key[0], []).append(key[1])
+                continue
+            # The index applies a block fastest if it follows its parent.
+            if block.parent != previous and self._is_reported_in(block.parent, block.tier):
+                size += _size(block.parent)
+                self._add_entry(update, block.parent)
+            self._add_entry(update, key)
+            previous = key
         self._pending_changes = next(iter(self._changed.values())) - 1 if self._changed else self.changes
         self._expected_entries = None if self._changed else len(self._held)
         if now >= self._next_heartbeat:
@@ -224,6 +235,11 @@ class CachedBlocks:
         if response.period > self._period:
             self._period = response.period
             self._start_round(list(self._changed))
+
+    def _is_reported_in(self, key: Key, tier: CacheTier) -> bool:
+        """Returns true if the engine holds a block in this tier, and has reported that."""
+        block = self._held.get(key)
+        return block is not None and block.tier == tier and key not in self._changed
 
     def _add_entry(self, update: pb.CacheStateUpdate, key: Key) -> None:
         block = self._held[key]

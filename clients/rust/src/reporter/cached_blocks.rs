@@ -4,6 +4,8 @@
 //! - A *period* is an interval of cluster time. A full index first evicts the blocks that were reported in old periods.
 //! - A *round* begins with each period, and whenever the index has dropped entries. A new block is reported together
 //!   with those of its ancestors that weren't reported in this round, so that the index keeps the whole prompt.
+//!
+//! The index applies a block fastest if it follows its parent in the report, so a report repeats parents.
 
 use super::BlockOptions;
 use crate::DroppedEntries;
@@ -33,6 +35,13 @@ struct Key {
     hash: Arc<[u8]>,
 }
 
+impl Key {
+    /// Largest size of the block in a report.
+    fn report_bytes(&self) -> usize {
+        self.adapter.len() + self.hash.len() + BLOCK_OVERHEAD_BYTES
+    }
+}
+
 /// A block whose addition or removal isn't reported yet.
 struct QueuedBlock {
     key: Key,
@@ -49,6 +58,18 @@ struct Block {
     round: u64,
     /// Number of the last change before the block was first added.
     added_after: u64,
+}
+
+impl Block {
+    fn entry(&self, key: &Key) -> pb::PrefixEntry {
+        pb::PrefixEntry {
+            adapter_id: key.adapter.to_string(),
+            prefix_hash: key.hash.to_vec().into(),
+            token_count: i32::try_from(self.token_count).unwrap_or(i32::MAX),
+            tier: self.tier.into(),
+            ..Default::default()
+        }
+    }
 }
 
 /// Blocks of one engine. A report has only the latest change of each block.
@@ -205,22 +226,24 @@ impl CachedBlocks {
         };
         let mut removed: BTreeMap<String, Vec<_>> = BTreeMap::new();
         let mut bytes = 0;
+        let mut previous = None;
         while bytes < CHANGES_MAX_BYTES
             && let Some(QueuedBlock { key, .. }) = self.queue.pop_front()
         {
             self.queued.remove(&key);
-            let Key { adapter, hash } = &key;
-            bytes += adapter.len() + hash.len() + BLOCK_OVERHEAD_BYTES;
-            match self.held.get(&key) {
-                Some(block) => update.prefixes.push(pb::PrefixEntry {
-                    adapter_id: adapter.to_string(),
-                    prefix_hash: hash.to_vec().into(),
-                    token_count: i32::try_from(block.token_count).unwrap_or(i32::MAX),
-                    tier: block.tier.into(),
-                    ..Default::default()
-                }),
-                None => removed.entry(adapter.to_string()).or_default().push(hash.to_vec().into()),
+            bytes += key.report_bytes();
+            let Some(block) = self.held.get(&key) else {
+                removed.entry(key.adapter.to_string()).or_default().push(key.hash.to_vec().into());
+                continue;
+            };
+            if block.parent != previous
+                && let Some((parent_key, parent)) = self.reported_parent(block)
+            {
+                bytes += parent_key.report_bytes();
+                update.prefixes.push(parent.entry(parent_key));
             }
+            update.prefixes.push(block.entry(&key));
+            previous = Some(key);
         }
         self.change_in_flight = self.queue.front().map_or(self.last_change, |next| next.change - 1);
         self.expected_entries = self.queue.is_empty().then_some(self.held.len() as u64);
@@ -241,6 +264,12 @@ impl CachedBlocks {
             // A period promises that blocks are reported with their ancestors.
             period: if self.has_unknown_parents { 0 } else { self.period },
         }
+    }
+
+    /// Returns the parent of a block, if the engine holds it in the same tier and has reported that.
+    fn reported_parent(&self, block: &Block) -> Option<(&Key, &Block)> {
+        let (key, parent) = self.held.get_key_value(block.parent.as_ref()?)?;
+        (parent.tier == block.tier && !self.queued.contains(key)).then_some((key, parent))
     }
 
     /// Records that the cluster has committed the report in flight.
@@ -273,14 +302,18 @@ impl CachedBlocks {
         }
     }
 
-    /// Queues a block and its ancestors, unless they were queued in this round.
+    /// Queues a block and its ancestors in the order of their prompt, unless they were queued in this round.
     fn queue_chain(&mut self, mut next: Option<Key>) {
+        let mut chain = Vec::new();
         while let Some(key) = next
             && let Some(block) = self.held.get_mut(&key)
             && block.round != self.round
         {
             block.round = self.round;
             next = block.parent.clone();
+            chain.push(key);
+        }
+        for key in chain.into_iter().rev() {
             self.queue_block(key);
         }
     }
@@ -325,6 +358,31 @@ mod tests {
         blocks.registered(&RegisterResponse::default());
         let prefixes = blocks.report(Instant::now()).update.unwrap_or_default().prefixes;
         assert!(prefixes.iter().map(|prefix| prefix.token_count).eq(1..=100));
+    }
+
+    #[test]
+    fn a_block_follows_its_parent_unless_that_would_change_the_parent() {
+        type Change = fn(&mut CachedBlocks);
+        let cases: [(Change, &[i32]); 4] = [
+            (|_| {}, &[2, 3, 4]),
+            (|blocks| blocks.remove(&[b"b"], ""), &[3, 4]),
+            (
+                |blocks| blocks.add(&[b"a", b"b"], BlockOptions { tier: pb::CacheTier::T2, ..Default::default() }),
+                &[3, 4],
+            ),
+            (|blocks| blocks.start_round(Vec::new()), &[1, 2, 3, 4]),
+        ];
+        for (change, expected) in cases {
+            let replica = pb::RegisteredReplica { block_tokens: 1, ..Default::default() };
+            let mut blocks = CachedBlocks::new("t".into(), "m".into(), replica);
+            blocks.add(&[b"a", b"b"], BlockOptions::default());
+            blocks.report(Instant::now());
+            change(&mut blocks);
+            blocks.report(Instant::now());
+            blocks.add(&[b"c", b"d"], BlockOptions { start_tokens: 2, parent: Some(b"b"), ..Default::default() });
+            let prefixes = blocks.report(Instant::now()).update.unwrap_or_default().prefixes;
+            assert_eq!(prefixes.iter().map(|prefix| prefix.token_count).collect::<Vec<_>>(), expected);
+        }
     }
 
     #[test]

@@ -60,7 +60,9 @@ impl IndexLiveState {
     pub(crate) async fn maintain(self: Arc<Self>, mut evaluate: impl FnMut(Vec<Sample>, &Node) -> Vec<Finding>) {
         loop {
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
-            self.recent_lookups.expire(Instant::now());
+            let recent_lookups = Arc::clone(&self.recent_lookups);
+            // The panic hook logs a failure.
+            _ = tokio::task::spawn_blocking(move || recent_lookups.expire(Instant::now())).await;
             for finding in evaluate(self.samples.take(), &self.node) {
                 let message = admin::Finding::from(finding.clone());
                 self.outbox.publish(|| encode(Kind::LookupFinding(message.encode_to_vec())));

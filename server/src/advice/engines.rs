@@ -22,13 +22,14 @@ const RANKS_GRACE_US: u64 = 10_000_000;
 /// An engine that has been silent for this long is assumed to have been removed together with its sidecar.
 const GONE_AFTER_US: u64 = 240_000_000;
 
-/// Returns all findings about the registered engines. `now_us` is the cluster time.
-pub(crate) fn findings(view: &View, now_us: u64) -> Vec<Finding> {
+/// Returns all findings about the registered engines. `short_of_memory` has the tenants whose lookups this node forgets
+/// too early, and `now_us` is the cluster time.
+pub(crate) fn findings(view: &View, short_of_memory: &BTreeSet<String>, now_us: u64) -> Vec<Finding> {
     let engines = view.engines();
     let mut findings = Vec::from_iter(inactive(&engines, view, now_us));
     findings.extend(conflicts(&engines));
     findings.extend(unheard_ranks(&engines, view, now_us));
-    findings.extend(unplaced_blocks(&view.heartbeats(), now_us));
+    findings.extend(unplaced_blocks(&view.heartbeats(), short_of_memory, now_us));
     findings
 }
 
@@ -107,8 +108,12 @@ pub(crate) fn unplaced_share(heartbeat: &Heartbeat, now_us: u64) -> Option<f64> 
     heartbeat.unplaced_share().filter(|_| is_recent)
 }
 
-/// Names the engines whose subscribers can't place many of their new blocks.
-fn unplaced_blocks(heartbeats: &[(ReplicaId, Heartbeat)], now_us: u64) -> Option<Finding> {
+/// Names the engines whose subscribers can't place many of their new blocks, with one finding for each cause.
+fn unplaced_blocks(
+    heartbeats: &[(ReplicaId, Heartbeat)],
+    short_of_memory: &BTreeSet<String>,
+    now_us: u64,
+) -> Vec<Finding> {
     let mut affected = Vec::new();
     for (id, heartbeat) in heartbeats {
         let Some(share) = unplaced_share(heartbeat, now_us) else { continue };
@@ -116,14 +121,29 @@ fn unplaced_blocks(heartbeats: &[(ReplicaId, Heartbeat)], now_us: u64) -> Option
             affected.push((id, share));
         }
     }
-    if affected.is_empty() {
-        return None;
+    let (forgotten, unexplained) = affected.into_iter().partition(|(id, _)| short_of_memory.contains(&id.tenant));
+    let causes: [(Vec<_>, _, _); 2] = [
+        (
+            forgotten,
+            "the node forgets lookups too early to find the blocks before them",
+            "give the nodes more memory, spread the lookups over more nodes, or reset the engines' prefix caches",
+        ),
+        (
+            unexplained,
+            "they follow blocks that no subscriber has seen",
+            "look up the prompts of these engines before sending them, or reset the engines' prefix caches",
+        ),
+    ];
+    let mut findings = Vec::new();
+    for (engines, cause, fix) in causes {
+        if engines.is_empty() {
+            continue;
+        }
+        let replicas = producer_names::list(&engines, |(id, share)| {
+            format!("{:.0}% on {}", share * 100.0, producer_names::describe(id))
+        });
+        let problem = format!("the index lacks new blocks, because {cause}: {replicas}");
+        findings.push(Finding::new(Severity::Degraded, codes::BLOCKS_UNPLACED, problem, fix));
     }
-    let replicas = producer_names::list(&affected, |(id, share)| {
-        format!("{:.0}% on {}", share * 100.0, producer_names::describe(id))
-    });
-    let problem =
-        format!("the index lacks new blocks, because they follow blocks that no subscriber has seen: {replicas}");
-    let fix = "look up the prompts of these engines before sending them, or reset the engines' prefix caches";
-    Some(Finding::new(Severity::Degraded, codes::BLOCKS_UNPLACED, problem, fix))
+    findings
 }

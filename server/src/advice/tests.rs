@@ -10,6 +10,7 @@ use prefixd_index::policy::PolicySet;
 use prefixd_index::{Gate, Index, LookupRequest, LookupScratch, RankConfig, fingerprint};
 use prefixd_proto::explanations;
 use prefixd_proto::finding::Finding;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 const SECOND_US: u64 = 1_000_000;
@@ -146,7 +147,7 @@ impl Fleet {
     }
 
     fn engine_findings(&self) -> Vec<Finding> {
-        engines::findings(&self.index.view(), self.now_us)
+        engines::findings(&self.index.view(), &BTreeSet::new(), self.now_us)
     }
 }
 
@@ -337,4 +338,18 @@ fn a_tenant_without_engines_is_wrong_only_if_its_model_is_busy_under_another_ten
     view.record_heartbeat(&renamed, Heartbeat { epoch, stored_blocks: 6, ..idle }).unwrap();
     fleet.look_up(request(&unique_prompt(0)));
     assert_finding(&fleet.findings, "names_unknown", &["tenant \"acme\"", "only \"amce\""]);
+}
+
+#[test]
+fn a_node_that_forgets_lookups_too_early_does_not_ask_for_more_lookups() {
+    let fleet = Fleet::new(0.9);
+    let view = fleet.index.view();
+    let epoch = view.engine(&engine("a")).unwrap().engine.epoch;
+    let heartbeat =
+        Heartbeat { epoch, at_us: fleet.now_us, stored_blocks: 100, unplaced_blocks: 50, ..Heartbeat::default() };
+    view.record_heartbeat(&engine("a"), heartbeat).unwrap();
+    for (short_of_memory, fix) in [("acme", "more memory"), ("another", "look up the prompts")] {
+        let findings = engines::findings(&view, &BTreeSet::from([short_of_memory.into()]), fleet.now_us);
+        assert_finding(&findings, "blocks_unplaced", &["50% on", fix]);
+    }
 }

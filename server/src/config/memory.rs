@@ -20,6 +20,13 @@ const MIN_BYTES: u64 = 256 * MIB;
 /// Memory that a node needs in addition to the index, the write queue and the messages of calls.
 const BASE_BYTES: u64 = 96 * MIB;
 
+/// Recent lookups take at most the node's memory divided by this.
+const LOOKUPS_DIVISOR: u64 = 16;
+/// Memory for recent lookups that [`BASE_BYTES`] includes.
+const BASE_LOOKUPS_BYTES: u64 = 16 * MIB;
+/// Maximum memory for recent lookups. It holds a minute of 500 lookups per second with 32,000 tokens.
+const MAX_LOOKUPS_BYTES: u64 = 512 * MIB;
+
 /// The node has less memory than its settings need.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TooLittleMemory {
@@ -37,8 +44,23 @@ pub(crate) enum TooLittleMemory {
 
 /// Checks that the limits of a configuration fit into the memory of this process.
 pub(crate) fn check(config: &Config) -> Result<(), TooLittleMemory> {
+    check_bytes(node_bytes(), configured_bytes(config))
+}
+
+fn configured_bytes(config: &Config) -> u64 {
     let buffer_bytes = config.write_queue_bytes() + config.max_call_bytes();
-    check_bytes(node_bytes(), config.max_index_bytes() + buffer_bytes as u64)
+    config.max_index_bytes() + buffer_bytes as u64
+}
+
+/// Returns the memory for [recent lookups](crate::recent_lookups).
+pub(crate) fn recent_lookups_bytes(config: &Config) -> usize {
+    lookups_bytes(node_bytes(), configured_bytes(config)) as usize
+}
+
+fn lookups_bytes(node_bytes: u64, configured_bytes: u64) -> u64 {
+    let spare_bytes = node_bytes.saturating_sub(configured_bytes + BASE_BYTES);
+    let available_bytes = BASE_LOOKUPS_BYTES + spare_bytes / 2;
+    (node_bytes / LOOKUPS_DIVISOR).min(available_bytes).min(MAX_LOOKUPS_BYTES)
 }
 
 fn check_bytes(node_bytes: u64, configured_bytes: u64) -> Result<(), TooLittleMemory> {
@@ -118,6 +140,15 @@ mod tests {
         assert_eq!(check_bytes(256 << 20, 135 << 20), Ok(()));
         assert!(check_bytes(128 << 20, 84 << 20).unwrap_err().to_string().contains("at least 256 MiB"));
         assert!(check_bytes(512 << 20, 500 << 20).unwrap_err().to_string().contains("at least 596 MiB"));
+    }
+
+    #[test]
+    fn recent_lookups_follow_the_memory_that_the_settings_leave() {
+        for (node_mib, configured_mib, lookups_mib) in
+            [(256, 135, 16), (4_096, 2_000, 256), (4_096, 4_000, 16), (65_536, 13_000, 512)]
+        {
+            assert_eq!(lookups_bytes(node_mib * MIB, configured_mib * MIB), lookups_mib * MIB);
+        }
     }
 
     #[test]

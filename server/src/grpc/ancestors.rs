@@ -3,9 +3,13 @@
 //! Hashes are chained, so a prompt continues with the orphan's content only after the right parent hash. Each node
 //! searches its [recent lookups](crate::recent_lookups), and the prompts that its extension has sent to the replica.
 //! The same content can follow several prefixes, so a prefix is returned only if it is the only candidate of all nodes.
+//!
+//! A prefill ends where its prompt ends, so a search compares the end of an orphan with the end of each lookup. That
+//! doesn't depend on the length of the prompts. While its tenant's budget allows, it also reads the newest lookups as a
+//! whole, to find aborted prefills, and the same content in the middle of another prompt.
 
 use crate::extension::Extension;
-use crate::recent_lookups::{RecentLookups, RecentPrompt};
+use crate::recent_lookups::{History, Lookup, PromptEnd, RecentLookups, RecentPrompt};
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt};
 use prefixd_index::engine::{Registration, ReplicaId};
@@ -28,6 +32,9 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of blocks that are compared for one orphan. Only very repetitive prompts need more, and the
 /// orphan then counts as ambiguous.
 const MAX_COMPARED_BLOCKS: usize = 1 << 20;
+/// Blocks of the newest lookups that are read as a whole for one orphan. Without a budget, none are read,
+/// because fewer lookups are more likely to include a rival prompt without the real prompt.
+const WHOLE_BLOCKS: usize = 1 << 19;
 /// Minimum number of equal blocks if a prompt ends inside the orphan. One block proves too little, because the last
 /// block of many prompts is the same text of a chat template.
 const MIN_EQUAL_BLOCKS: usize = 2;
@@ -149,8 +156,8 @@ impl AncestorSearch {
             return NodeResult::Finished(nothing_found(&orphans).ancestors);
         };
         // A node remembers lookups only for the engines that search.
-        let tenant_lock = self.lookups.subscribe(&registration, Instant::now());
-        match timeout(SEARCH_TIMEOUT, self.lock_and_search(tenant_lock, registration, orphans)).await {
+        let history = self.lookups.subscribe(&registration, Instant::now());
+        match timeout(SEARCH_TIMEOUT, self.lock_and_search(history, registration, orphans)).await {
             Ok(Ok(ancestors)) => NodeResult::Finished(ancestors),
             // The panic hook has logged the failure.
             Ok(Err(_panic)) => NodeResult::Unfinished,
@@ -161,22 +168,21 @@ impl AncestorSearch {
     /// Waits for earlier searches, and then searches on a blocking thread.
     async fn lock_and_search(
         &self,
-        tenant_lock: Arc<Mutex<()>>,
+        history: Arc<Mutex<History>>,
         registration: Registration,
         orphans: Vec<Orphan>,
     ) -> Result<Vec<Ancestors>, JoinError> {
         // The tenant's lock comes first, so that each tenant has at most one search waiting for the node's lock.
-        let tenant_guard = tenant_lock.lock_owned().await;
+        let mut history = history.lock_owned().await;
         let node_guard = Arc::clone(&self.search_lock).lock_owned().await;
         let lookups = Arc::clone(&self.lookups);
         let extension = self.extension.get().and_then(Weak::upgrade);
         let sent_prompts = extension.map(|extension| extension.recent_prompts(&registration.id)).unwrap_or_default();
         let search = move || {
             // The thread holds the locks, because it continues after a timeout.
-            let _guards = (tenant_guard, node_guard);
-            let mut prompts = lookups.prompts(&registration, Instant::now());
-            prompts.extend(sent_prompts);
-            orphans.iter().map(|orphan| find_in_prompts(&prompts, orphan)).collect()
+            let _node_guard = node_guard;
+            lookups.refresh(&mut history, Instant::now());
+            find_all(&mut history, &sent_prompts, &registration, &orphans)
         };
         tokio::task::spawn_blocking(search).await
     }
@@ -209,29 +215,128 @@ fn add_candidate(found: &mut Ancestors, prefix: &[u64]) {
     }
 }
 
-/// Finds the prefix that the blocks of an orphan follow in the prompts. The blocks may go on beyond the end of a
-/// prompt, into its answer.
-fn find_in_prompts(prompts: &[RecentPrompt], orphan: &Orphan) -> Ancestors {
-    let mut found = Ancestors::default();
-    let contents = &orphan.content_hashes[..orphan.content_hashes.len().min(MAX_ORPHAN_BLOCKS)];
-    let Some(first) = contents.first() else { return found };
-    let mut compared_blocks = 0;
-    for prompt in prompts.iter().filter(|prompt| *prompt.adapter == *orphan.adapter_id) {
-        for position in fingerprint::positions_of(&prompt.hashes, *first) {
-            let (before, after) = prompt.hashes.split_at(position);
-            let expected = fingerprint::chain_of_contents(before.last().copied(), contents.iter().copied());
-            let equal_blocks = expected.zip(after).take_while(|(expected, hash)| expected == *hash).count();
-            let ends_in_orphan = equal_blocks == after.len() && equal_blocks >= MIN_EQUAL_BLOCKS;
-            if equal_blocks == contents.len() || ends_in_orphan {
-                add_candidate(&mut found, before);
+/// Finds the ancestors of each orphan in a tenant's lookups, and in the prompts that were sent to the engine.
+fn find_all(history: &mut History, sent: &[RecentPrompt], engine: &Registration, orphans: &[Orphan]) -> Vec<Ancestors> {
+    let mut found = Vec::new();
+    for orphan in orphans {
+        let mut search = OrphanSearch::new(orphan);
+        for prompt in sent {
+            search.read_whole(prompt);
+        }
+        let began = Instant::now();
+        let read_lookups = if history.has_read_budget() { search.read_newest(history, engine) } else { 0 };
+        history.charge(began.elapsed());
+        search.read_ends(history.lookups().skip(read_lookups), engine);
+        found.push(search.found);
+    }
+    found
+}
+
+/// The search for the prefix that the blocks of one orphan follow.
+struct OrphanSearch<'a> {
+    adapter: &'a str,
+    /// Content hashes of the orphan's blocks.
+    contents: &'a [u64],
+    found: Ancestors,
+    compared_blocks: usize,
+    /// Blocks that were compared in prompts which seem to repeat the prefix in `found`.
+    repeated_blocks: usize,
+}
+
+impl<'a> OrphanSearch<'a> {
+    fn new(orphan: &'a Orphan) -> Self {
+        let contents = &orphan.content_hashes[..orphan.content_hashes.len().min(MAX_ORPHAN_BLOCKS)];
+        Self {
+            adapter: &orphan.adapter_id,
+            contents,
+            found: Ancestors::default(),
+            compared_blocks: 0,
+            repeated_blocks: 0,
+        }
+    }
+
+    /// Reads the newest lookups for an engine as a whole, up to [`WHOLE_BLOCKS`]. Returns the number of lookups that it
+    /// has passed, including those for other engines.
+    fn read_newest(&mut self, history: &History, engine: &Registration) -> usize {
+        let mut blocks = 0;
+        let mut passed = 0;
+        for lookup in history.lookups() {
+            if lookup.is_for(engine) {
+                blocks += lookup.prompt.hashes.len();
+                if blocks > WHOLE_BLOCKS {
+                    break;
+                }
+                self.read_whole(&lookup.prompt);
             }
-            compared_blocks += equal_blocks;
-            if found.ambiguous || compared_blocks > MAX_COMPARED_BLOCKS {
-                return AMBIGUOUS;
+            passed += 1;
+        }
+        passed
+    }
+
+    /// Reads the ends of the lookups for an engine.
+    fn read_ends<'l>(&mut self, lookups: impl Iterator<Item = &'l Lookup>, engine: &Registration) {
+        for lookup in lookups {
+            if self.may_end_near(&lookup.end) && lookup.is_for(engine) {
+                self.read_end(&lookup.prompt);
             }
         }
     }
-    found
+
+    /// Looks for the orphan anywhere in a prompt.
+    fn read_whole(&mut self, prompt: &RecentPrompt) {
+        let Some(first) = self.contents.first().filter(|_| !self.found.ambiguous) else { return };
+        for position in fingerprint::positions_of(&prompt.hashes, *first) {
+            self.compare_at(prompt, position);
+        }
+    }
+
+    /// False if the orphan ends more than one block before or after the end of a prompt. The last chunk of a prefill
+    /// may be a single block, and an event may include a block of the answer.
+    fn may_end_near(&self, &[first, second, last]: &PromptEnd) -> bool {
+        let Some((content, earlier)) = self.contents.split_last() else { return false };
+        fingerprint::chained(second, *content) == last
+            || fingerprint::chained(first, *content) == second
+            || earlier.last().is_some_and(|content| fingerprint::chained(second, *content) == last)
+    }
+
+    /// Looks for the orphan where it would end within one block of a prompt's end.
+    fn read_end(&mut self, prompt: &RecentPrompt) {
+        let blocks = prompt.hashes.len();
+        for end in blocks - 1..=blocks + 1 {
+            if let Some(position) = end.checked_sub(self.contents.len()) {
+                self.compare_at(prompt, position);
+            }
+        }
+    }
+
+    /// Adds the blocks before `position` as a candidate if the orphan follows them. The orphan may go on beyond the end
+    /// of the prompt, into its answer.
+    fn compare_at(&mut self, prompt: &RecentPrompt, position: usize) {
+        if self.found.ambiguous || *prompt.adapter != *self.adapter {
+            return;
+        }
+        let (before, after) = prompt.hashes.split_at(position);
+        // A popular prompt is looked up many times. Some repeats are compared, because a lookup may have forged hashes.
+        let known = &self.found.prefix_hashes;
+        let is_repeat = before.len() == known.len() && before.last() == known.last();
+        if is_repeat && self.repeated_blocks > MAX_COMPARED_BLOCKS {
+            return;
+        }
+        let expected = fingerprint::chain_of_contents(before.last().copied(), self.contents.iter().copied());
+        let equal_blocks = expected.zip(after).take_while(|(expected, hash)| expected == *hash).count();
+        let ends_in_orphan = equal_blocks == after.len() && equal_blocks >= MIN_EQUAL_BLOCKS;
+        if equal_blocks == self.contents.len() || ends_in_orphan {
+            add_candidate(&mut self.found, before);
+        }
+        if is_repeat {
+            self.repeated_blocks += before.len() + equal_blocks;
+            return;
+        }
+        self.compared_blocks += equal_blocks;
+        if self.compared_blocks > MAX_COMPARED_BLOCKS {
+            self.found = AMBIGUOUS;
+        }
+    }
 }
 
 #[cfg(test)]
@@ -241,6 +346,74 @@ mod tests {
     use prefixd_index::LookupRequest;
     use prefixd_index::command::Command;
     use prefixd_index::engine::EngineInfo;
+
+    fn find_in_prompts(prompts: &[RecentPrompt], orphan: &Orphan) -> Ancestors {
+        let mut search = OrphanSearch::new(orphan);
+        for prompt in prompts {
+            search.read_whole(prompt);
+        }
+        search.found
+    }
+
+    /// Looks up prompts with one token in each block, and searches for an orphan.
+    /// Returns the number of its ancestors; `None` if they are ambiguous.
+    fn count_ancestors(prompts: &[(&str, &[u32])], orphan: &[u32], has_budget: bool) -> Option<usize> {
+        let engine = |model: &str| {
+            let id = ReplicaId { tenant: "t".into(), model: model.into(), replica: "r".into() };
+            let info = EngineInfo { scheme: "s".into(), block_tokens: 1, ..EngineInfo::default() };
+            Registration { number: 1, cluster_id: 1, id, is_new_cache: true, info }
+        };
+        let recent = RecentLookups::new(1 << 30, Arc::default());
+        let now = Instant::now();
+        for (model, token_ids) in prompts {
+            recent.subscribe(&engine(model), now);
+            let lookup = LookupRequest::<&[u8]> { tenant: "t", model, scheme: "s", token_ids, ..Default::default() };
+            recent.record(&lookup, now);
+        }
+        let history = recent.subscribe(&engine("m"), now);
+        let mut history = history.blocking_lock();
+        recent.refresh(&mut history, now);
+        if !has_budget {
+            history.charge(Duration::from_secs(1));
+        }
+        let content_hashes = orphan.chunks(1).map(fingerprint::content_hash).collect();
+        let orphan = Orphan { adapter_id: String::new(), content_hashes };
+        let found = find_all(&mut history, &[], &engine("m"), &[orphan]).remove(0);
+        (!found.ambiguous).then_some(found.prefix_hashes.len())
+    }
+
+    #[test]
+    fn the_end_of_a_prompt_is_found_without_reading_the_prompt() {
+        let prompts: [(&str, &[u32]); 4] =
+            [("m", &[1, 2, 3, 4, 5, 6]), ("m", &[7, 8]), ("m", &[9, 9, 6]), ("another", &[9, 4, 5, 6])];
+        for (orphan, ancestors) in [
+            (&[4, 5, 6][..], Some(3)),
+            (&[4, 5], Some(3)),
+            (&[5, 6, 20], Some(4)),
+            (&[8], Some(1)),
+            (&[6], None),
+            (&[20, 5, 6], Some(0)),
+            (&[1, 2, 3, 4, 5, 6], Some(0)),
+            (&[2, 3], Some(0)),
+            (&[], Some(0)),
+        ] {
+            assert_eq!(count_ancestors(&prompts, orphan, false), ancestors, "{orphan:?}");
+        }
+    }
+
+    #[test]
+    fn the_newest_prompts_are_read_as_a_whole_within_the_budget() {
+        let prompts: [(&str, &[u32]); 2] = [("m", &[1, 2, 3, 4, 5, 6]), ("m", &[9, 9, 3, 4])];
+        assert_eq!(count_ancestors(&prompts, &[2, 3], true), Some(1));
+        assert_eq!(count_ancestors(&prompts, &[2, 3], false), Some(0));
+        assert_eq!(count_ancestors(&prompts, &[3, 4], true), None, "also in the middle of another prompt");
+
+        let long = vec![0; WHOLE_BLOCKS / 8];
+        let mut with_newer = prompts.to_vec();
+        with_newer.extend([("m", &long[..]); 8]);
+        assert_eq!(count_ancestors(&with_newer, &[2, 3], true), Some(0));
+        assert_eq!(count_ancestors(&with_newer, &[5, 6], true), Some(4));
+    }
 
     #[test]
     fn only_one_prefix_may_fit() {
@@ -279,15 +452,28 @@ mod tests {
     }
 
     #[test]
-    fn too_many_comparisons_make_an_orphan_ambiguous() {
-        let prompt =
-            || RecentPrompt { adapter: "".into(), hashes: fingerprint::chain_of_contents(None, 0..1_026).collect() };
-        let mut prompts: Vec<_> = std::iter::repeat_with(prompt).take(1_024).collect();
+    fn too_many_comparisons_make_an_orphan_ambiguous_unless_they_are_repeats() {
+        let prompt = |first: u64, last: u64| {
+            let contents = [first].into_iter().chain(1..1_024).chain([last]);
+            RecentPrompt { adapter: "".into(), hashes: fingerprint::chain_of_contents(None, contents).collect() }
+        };
         // Only the first 1,024 blocks of an orphan are compared.
         let orphan = Orphan { adapter_id: String::new(), content_hashes: (1..1_026).collect() };
+        let mut prompts = vec![prompt(0, 1_024); 2_000];
+        prompts.extend(vec![prompt(7, 0); 1_024]);
         assert_eq!(find_in_prompts(&prompts, &orphan).prefix_hashes, prompts[0].hashes[..1]);
-        prompts.push(prompt());
+        prompts.push(prompt(7, 0));
         assert_eq!(find_in_prompts(&prompts, &orphan), AMBIGUOUS);
+    }
+
+    #[test]
+    fn a_lookup_with_forged_ancestors_makes_an_orphan_ambiguous() {
+        let mut hashes: Vec<u64> = fingerprint::chain_of_contents(None, 1..5).collect();
+        let honest = RecentPrompt { adapter: "".into(), hashes: hashes.clone().into() };
+        hashes[0] = 7;
+        let forged = RecentPrompt { adapter: "".into(), hashes: hashes.into() };
+        let orphan = Orphan { adapter_id: String::new(), content_hashes: vec![3, 4] };
+        assert_eq!(find_in_prompts(&[forged, honest], &orphan), AMBIGUOUS);
     }
 
     #[tokio::test]
@@ -301,7 +487,8 @@ mod tests {
         let peers = format!("prefixd={}", server.bound.node);
         let _peer = Server::start_unready(&[("peers", &peers), ("node_name", "new"), ("bootstrap", "never")]).await;
 
-        let search = AncestorSearch::start(node.clone(), Arc::default(), Duration::from_secs(1));
+        let lookups = Arc::new(RecentLookups::new(1 << 30, Arc::default()));
+        let search = AncestorSearch::start(node.clone(), lookups, Duration::from_secs(1));
         search.lookups.subscribe(&engine, Instant::now());
         let lookup = LookupRequest::<&[u8]> {
             tenant: "t",

@@ -106,7 +106,10 @@ impl<'a> Startup<'a> {
         let tls = self.credentials.node.as_ref().and_then(PortCertificates::node_tls);
         let node = Node::start(NodeConfig { tls, ..self.config.node() }, node_port).await?;
         let health = HealthSampler::new(&node, self.lifecycle.stopping.clone());
-        let lookups = RecentLookups::new(Arc::clone(&self.metrics.lookups.dropped_recent));
+        let lookups = RecentLookups::new(
+            memory::recent_lookups_bytes(self.config),
+            Arc::clone(&self.metrics.lookups.dropped_recent),
+        );
         let index_live = IndexLiveState::new(node.clone(), Arc::clone(&health), lookups);
         let mut traffic = Traffic::default();
         let evaluate = move |new, node: &Node| traffic.evaluate(new, &node.view(), node.now_us(), Instant::now());
@@ -185,7 +188,8 @@ impl<'a> Startup<'a> {
             }
             if let Some(reporting) = reporting.upgrade() {
                 let node = &reporting.node;
-                findings.extend(engines::findings(&node.view(), node.now_us()));
+                let short_of_memory = reporting.index_live.recent_lookups.tenants_short_of_memory(Instant::now());
+                findings.extend(engines::findings(&node.view(), &short_of_memory, node.now_us()));
                 findings.extend(reporting.index_live.samples.findings());
             }
             findings

@@ -5,6 +5,9 @@ use prefixd_proto::finding::Code;
 /// The cap on entries has recently evicted entries.
 pub const INDEX_FULL: Code = Code::new("index_full", "The index is full");
 
+/// The thread that applies the log has little idle time left.
+pub const APPLY_SATURATED: Code = Code::new("apply_saturated", "Reports are close to the limit of the cluster");
+
 /// The members had different digests at their last audit.
 pub const DIGEST_MISMATCH: Code = Code::new("digest_mismatch", "The indexes of the nodes differ");
 

@@ -147,6 +147,10 @@ pub struct NodeStatus {
     pub refused_updates: u64,
     /// Reports of registered engines that were skipped, because a later report or registration was already applied.
     pub stale_reports: u64,
+    /// Microseconds for which the apply thread has applied log entries.
+    pub apply_entries_us: u64,
+    /// Microseconds for which the apply thread has worked on snapshots, listings and measurements.
+    pub apply_other_us: u64,
 }
 
 /// Cumulative histogram: `counts[i]` is the number of observations up to `bounds_seconds[i]`.

@@ -104,6 +104,7 @@ impl Health {
         let purged_index = storage.purged_index();
         let snapshot_index = storage.snapshot_index();
         let summary = published.summary();
+        let load = *published.load.lock();
         let metrics = context.metrics();
         let log = storage.log.store().state();
         let unready_reason = context.unready_reason();
@@ -147,6 +148,8 @@ impl Health {
             duplicate_batches: summary.duplicate_batches,
             refused_updates: summary.refused_updates,
             stale_reports: summary.stale_reports,
+            apply_entries_us: load.entries_us,
+            apply_other_us: load.other_us,
             ..self.disk_status()
         };
         if let Some(metrics) = metrics {

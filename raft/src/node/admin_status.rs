@@ -56,6 +56,8 @@ impl Node {
     fn findings(&self, cluster_id: Option<u128>) -> Vec<Finding> {
         let mut findings = Vec::from_iter(audit::finding(&self.inner.context));
         findings.extend(index_cap::finding(&self.inner.context));
+        let load = *self.published().load.lock();
+        findings.extend(load.finding(self.published().mono_us()));
         if let Some(cluster_id) = cluster_id {
             findings.extend(split_finding(cluster_id, &self.inner.membership.listed_peer_views()));
         }

@@ -196,6 +196,7 @@ impl ApplyHandle {
             digests: Mutex::default(),
             audits: Mutex::default(),
             changes: ChangeHistory::new(limits.change_history_bytes()),
+            load: Mutex::default(),
             costs: Mutex::default(),
             dropped_reports: Mutex::default(),
             counts_evictions: AtomicBool::new(true),
@@ -317,7 +318,16 @@ impl ApplyThread {
 
     fn run(mut self) {
         while let Some(job) = self.queue.blocking_recv() {
+            let has_entries = matches!(job, Job::Apply { .. });
+            let began_us = self.published.mono_us();
             self.handle_job(job);
+            let ended_us = self.published.mono_us();
+            let mut load = self.published.load.lock();
+            if has_entries {
+                load.record_entries(began_us, ended_us);
+            } else {
+                load.record_other(began_us, ended_us);
+            }
         }
     }
 

@@ -1,5 +1,6 @@
 //! The replicated state: the thread that owns the index, its snapshots, and cluster time.
 
+pub(crate) mod apply_load;
 pub(crate) mod apply_thread;
 pub(crate) mod change_history;
 pub(crate) mod cluster_clock;

@@ -1,6 +1,7 @@
 //! What the apply thread publishes for readers: the view of the index, the cluster time, recent digests and counters.
 //! Readers never wait for a *job* of that thread, such as applying entries: the locks here are held only briefly.
 
+use crate::state::apply_load::ApplyLoad;
 use crate::state::change_history::ChangeHistory;
 use crate::state::cluster_clock::ClusterClock;
 use crate::state::dropped_reports::DroppedReports;
@@ -74,6 +75,7 @@ pub(crate) struct Published {
     /// The digests at the latest audits, in ascending order of their log indexes.
     pub(crate) audits: Mutex<Vec<Audit>>,
     pub(crate) changes: ChangeHistory,
+    pub(crate) load: Mutex<ApplyLoad>,
     pub(crate) costs: Mutex<TenantCosts>,
     pub(crate) dropped_reports: Mutex<DroppedReports>,
     /// True while this node leads. All nodes evict the same entries, so only the leader counts them.

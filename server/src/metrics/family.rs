@@ -1,7 +1,7 @@
 //! Encodes one metric family per call. Name, help text and labels are given at the call, so that each family is defined
 //! in one place.
 
-use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
+use prometheus_client::encoding::{DescriptorEncoder, EncodeCounterValue, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,11 +23,11 @@ pub(super) fn counter(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &st
 ///
 /// # Errors
 /// The page can't be written.
-pub fn counters<'a, const N: usize>(
+pub fn counters<'a, const N: usize, V: EncodeCounterValue>(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
     help: &str,
-    samples: impl IntoIterator<Item = (Labels<'a, N>, u64)>,
+    samples: impl IntoIterator<Item = (Labels<'a, N>, V)>,
 ) -> fmt::Result {
     let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
     for (labels, value) in samples {

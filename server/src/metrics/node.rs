@@ -1,7 +1,7 @@
 //! Metrics of the node itself: Raft, storage, clock and index size. An unknown value is encoded as a family without
 //! samples.
 
-use crate::metrics::family::{Buckets, counter, gauge, gauges, histograms};
+use crate::metrics::family::{Buckets, counter, counters, gauge, gauges, histograms};
 use prefixd_index::IndexStatus;
 use prefixd_raft::{DiskCondition, Histogram, NodeStatus, Role, WriteMetrics};
 use prometheus_client::encoding::DescriptorEncoder;
@@ -74,6 +74,9 @@ fn encode_log(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::
     gauge(encoder, "prefixd_raft_committed_index", "Highest committed index", status.committed_index as f64)?;
     gauge(encoder, "prefixd_raft_applied_index", "Highest applied index", status.applied_index as f64)?;
     gauge(encoder, "prefixd_raft_apply_lag_entries", "Committed entries that are not applied yet", lag as f64)?;
+    let busy = [("entries", status.apply_entries_us), ("other", status.apply_other_us)];
+    let busy = busy.map(|(work, time_us)| ([("work", work)], time_us as f64 / 1e6));
+    counters(encoder, "prefixd_raft_apply_busy_seconds", "Time for which the apply thread has worked", busy)?;
     gauge(
         encoder,
         "prefixd_raft_snapshot_index",

@@ -4,6 +4,6 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 venv=target/scale-venv
 [ -x $venv/bin/python ] || python3 -m venv $venv
-$venv/bin/pip install --quiet --disable-pip-version-check numpy xxhash
+$venv/bin/pip install --quiet --disable-pip-version-check msgpack numpy pyzmq xxhash
 [ -n "${PREFIXD_BINARY:-}" ] || cargo build --release
 PYTHONDONTWRITEBYTECODE=1 exec $venv/bin/python benches/scale/scale.py "${PREFIXD_BINARY:-target/release/prefixd}" "$@"

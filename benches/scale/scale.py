@@ -16,6 +16,7 @@ import time
 import numpy as np
 
 from engines import Engine, each, fingerprints, ids_body, later_blocks, paced, random_hashes, random_tokens, register
+from fleet import TRAFFIC, measure_healing, measure_traffic
 from lookups import measure as measure_lookups
 from nodes import Cluster
 from wire import Http, field
@@ -254,7 +255,22 @@ async def lookups(args):
             row(f"{match_rule}: {name}", cost, "ms of CPU")
 
 
-SECTIONS = {section.__name__: section for section in (lookups, choice, idle, busy, cap, memory, large, disk, restore)}
+async def traffic(args):
+    """Three nodes, and real sidecars beside 36 engines with full caches."""
+    for kind, requests in TRAFFIC.items():
+        row(kind, "")
+        async for name, value, unit in measure_traffic(args.binary, requests):
+            row(f"  {name}", value, unit)
+
+
+async def healing(args):
+    """One node. Real sidecars start beside warm engines, whose prompts have 32,000 tokens and wait for three seconds."""
+    row("500 warm engines", "")
+    async for name, value, unit in measure_healing(args.binary, 500):
+        row(f"  {name}", value, unit)
+
+
+SECTIONS = {section.__name__: section for section in (lookups, choice, idle, busy, traffic, healing, cap, memory, large, disk, restore)}
 
 
 async def main():

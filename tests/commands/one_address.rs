@@ -12,13 +12,14 @@ async fn every_command_uses_the_first_node_that_answers() {
     let server = Server::start_with(&[("node_name", "selected")]).await;
     let servers = format!("{},{}", ports::reserve_addr(), server.bound.grpc);
     // (command, part of its output)
-    let rows: [(&[&str], &str); 6] = [
+    let rows: [(&[&str], &str); 7] = [
         (&["ctl", "status"], "selected leads"),
         (&["top", "--once"], "selected"),
         (EXPLAIN, "gate: empty_index"),
         (&["doctor"], "selected leads"),
         (&["report", "--replica", "r", "--blocks", "0a"], "acknowledged"),
         (&["lookup", "--blocks", "0a", "--block-tokens", "64"], "PREFIX_MATCH"),
+        (&["lookup", "--blocks", "0b"], "--explain"),
     ];
     for (command, part) in rows {
         let output = prefixd_with(&[("PREFIXD_SERVER", &servers)], command).await;

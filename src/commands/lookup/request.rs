@@ -166,6 +166,9 @@ fn to_text(answer: &ClientResponse<pb::LookupRouteResponse>) -> String {
     if !message.token_ids.is_empty() {
         text += &format!("{} tokens\n", message.token_ids.len());
     }
+    if message.reason_code != "PREFIX_MATCH" {
+        text += "No cached prefix was found. To see why, repeat the command with --explain.\n";
+    }
     text
 }
 

@@ -32,6 +32,8 @@ pub(super) enum FileError {
     Template { name: &'static str, source: minijinja::Error },
     #[error("there is neither a tokenizer.json nor a folder with one")]
     NoModel,
+    #[error("the tokenizer.json must be in a subfolder with the name of its model, such as Qwen/Qwen3-8B")]
+    UnnamedModel,
     #[error("the folders are nested too deeply")]
     TooDeep,
 }

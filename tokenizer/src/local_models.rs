@@ -56,6 +56,9 @@ impl Loader {
     /// Loads the models below `parent`. Their names begin with `prefix`, which contains `slashes` slashes.
     fn load_folders(&mut self, parent: &Path, prefix: &str, slashes: usize) -> Result<(), LoadError> {
         let folders = list_folders(parent).map_err(|error| LoadError::new(parent, error))?;
+        if folders.is_empty() && parent.join("tokenizer.json").exists() {
+            return Err(LoadError::new(parent, FileError::UnnamedModel));
+        }
         if folders.is_empty() {
             return Err(LoadError::new(parent, FileError::NoModel));
         }

@@ -92,6 +92,7 @@ fn names_the_file_that_cannot_be_loaded() {
     assert!(error(dir.path()).contains("vendor/model: there is neither"));
     std::fs::write(folder.join("tokenizer.json"), "{}").unwrap();
     assert!(error(dir.path()).contains("vendor/model/tokenizer.json: "));
+    assert!(error(&folder).contains("must be in a subfolder"));
 }
 
 #[test]

@@ -42,7 +42,10 @@ pub enum CertificateError {
     NoKey,
     #[error("is not the key of {certificate}")]
     WrongKey { certificate: FlagFile },
-    #[error("can't be used with {certificate}: {source}")]
+    #[error(
+        "can't be used with {certificate}: {source}; the key must be RSA with 2048 to 4096 bits, ECDSA with P-256 or \
+         P-384, or Ed25519"
+    )]
     UnusableKey { certificate: FlagFile, source: rustls::Error },
     #[error("can't create a certificate: {0}")]
     Generate(#[from] rcgen::Error),

@@ -15,7 +15,7 @@ import (
 
 func Example() {
 	ctx := context.Background()
-	client, err := prefixd.New(prefixd.Config{Servers: strings.Split(os.Getenv("PREFIXD_SERVERS"), ",")})
+	client, err := prefixd.New(prefixd.Config{Servers: strings.Split(os.Getenv("PREFIXD_SERVER"), ",")})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -67,7 +67,7 @@ func ExampleEngineChooser() {
 
 func ExampleReporter() {
 	ctx := context.Background()
-	client, err := prefixd.New(prefixd.Config{Servers: strings.Split(os.Getenv("PREFIXD_SERVERS"), ",")})
+	client, err := prefixd.New(prefixd.Config{Servers: strings.Split(os.Getenv("PREFIXD_SERVER"), ",")})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -115,7 +115,7 @@ func ExampleUnavailableError() {
 func ExampleClient_StreamCacheEvents() {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	client, err := prefixd.New(prefixd.Config{Servers: strings.Split(os.Getenv("PREFIXD_SERVERS"), ",")})
+	client, err := prefixd.New(prefixd.Config{Servers: strings.Split(os.Getenv("PREFIXD_SERVER"), ",")})
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -20,7 +20,7 @@ import (
 	"prefixd.invalid/client/inferencecache"
 )
 
-// TestMain starts a node for the examples, and gives them its address in the environment variable PREFIXD_SERVERS. The variable PREFIXD_BINARY
+// TestMain starts a node for the examples, and gives them its address in the environment variable PREFIXD_SERVER. The variable PREFIXD_BINARY
 // has the path of the program prefixd.
 func TestMain(m *testing.M) {
 	code, err := runWithNode(m)
@@ -61,7 +61,7 @@ func runWithNode(m *testing.M) (int, error) {
 		text, _ := os.ReadFile(output.Name())
 		return 0, fmt.Errorf("the node does not start: %w\n%s", err, text)
 	}
-	os.Setenv("PREFIXD_SERVERS", host+":9090")
+	os.Setenv("PREFIXD_SERVER", host+":9090")
 	return m.Run(), nil
 }
 
@@ -84,7 +84,7 @@ func waitUntilServing(server string) error {
 }
 
 func TestStreamMetrics(t *testing.T) {
-	server := os.Getenv("PREFIXD_SERVERS")
+	server := os.Getenv("PREFIXD_SERVER")
 	client, err := prefixd.New(prefixd.Config{Servers: []string{server}})
 	if err != nil {
 		t.Fatal(err)

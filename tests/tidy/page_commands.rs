@@ -146,15 +146,27 @@ fn the_commands_for_a_local_index_and_its_sidecar_work() {
 
 #[test]
 fn the_examples_of_the_readme_work_and_stop_what_they_start() {
-    // The last example runs in the foreground until Ctrl-C. The `sh` blocks build prefixd, and aren't run.
+    // `prefixd dev` runs in the foreground until Ctrl-C. The `sh` block builds prefixd, and isn't run.
     let press_ctrl_c = "kill -INT $!\nwait $!\n";
-    let check_nothing_remains = "test -z \"$(jobs -pr)\"\ntest ! -e example\n";
+    let check_nothing_remains = "test -z \"$(jobs -pr)\"\n";
     let mut page = Page::read(Path::new("README.md"));
     let builds_again = |block: &CodeBlock| block.text.contains("cargo install") || block.text.contains("--release");
     assert!(!page.blocks.iter().any(builds_again), "the examples must use the binary of the first command");
     for text in [press_ctrl_c, check_nothing_remains] {
         page.blocks.push(CodeBlock { language: String::new(), text: text.to_owned() });
     }
+    run(&page);
+}
+
+#[test]
+fn the_internal_port_accepts_the_policy_document_of_the_guide() {
+    let guide = Page::read(Path::new("docs/index/set-policies.md")).blocks;
+    let document = guide.iter().find(|block| block.language == "json").expect("a document");
+    let push = guide.iter().find(|block| block.text.starts_with("curl")).expect("a curl command");
+    let save = format!("echo '{}' > policy.json", document.text.replace('\n', " "));
+    let text = format!("{save}\nprefixd serve\n{} --fail", push.text.trim());
+    let mut page = Page::default();
+    page.blocks.push(CodeBlock { language: String::new(), text });
     run(&page);
 }
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+import prefixd
 from tests.conftest import ROOT, Node
 
 
@@ -19,6 +20,7 @@ def run_examples(page: Path, node: Node) -> dict[str, object]:
         text = block.replace("127.0.0.1:9090", node.grpc).replace("127.0.0.1:9004", node.addresses["route"])
         # All tests share the node, so each guide gets a tenant of its own.
         text = re.sub(r'os.environ.get\("PREFIXD_SERVER", (".*?")\)', rf'\1, tenant="{page.stem}"', text)
+        text = text.replace('"127.0.0.1:19000"', f'"{node.grpc}", tenant="first-page"')
         code = compile(text, page.name, "exec")
         if flag:
             continue
@@ -40,3 +42,10 @@ def test_examples_print_what_they_say(node: Node, tmp_path: Path, monkeypatch: p
 @pytest.mark.parametrize("guide", ["write-a-gateway.md", "write-a-producer.md"])
 def test_the_examples_of_a_guide_print_what_they_say(node: Node, guide: str) -> None:
     run_examples(ROOT / "docs/index" / guide, node)
+
+
+def test_the_gateway_of_the_first_page_chooses_the_engine_with_the_prefix(node: Node) -> None:
+    with prefixd.Client(node.grpc, tenant="first-page") as client, client.report_engine("engine-1", "llama", block_tokens=16) as reporter:
+        reporter.add_tokens(range(1, 65))
+        reporter.flush()
+        run_examples(ROOT / "README.md", node)["client"].close()  # type: ignore[attr-defined]

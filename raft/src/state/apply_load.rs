@@ -15,7 +15,7 @@ const WARNING_SHARE: f64 = 0.7;
 pub(crate) struct ApplyLoad {
     /// Time for log entries.
     pub(crate) entries_us: u64,
-    /// Time for snapshots, listings and measurements. They take any idle time, and so don't count as load.
+    /// Time for snapshots, listings and measurements. A snapshot uses all idle time, so this time causes no finding.
     pub(crate) other_us: u64,
     /// Recent share of the time for log entries, as of `updated_at_us`.
     share: f64,

@@ -32,8 +32,8 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of blocks that are compared for one orphan. Only very repetitive prompts need more, and the
 /// orphan then counts as ambiguous.
 const MAX_COMPARED_BLOCKS: usize = 1 << 20;
-/// Blocks of the newest lookups that are read as a whole for one orphan. Without a budget, none are read,
-/// because fewer lookups are more likely to include a rival prompt without the real prompt.
+/// Blocks of the newest lookups that are read as a whole for one orphan. A search reads this many or none: a smaller
+/// window could hold another prompt with the orphan's content, but miss the real prompt, and give wrong ancestors.
 const WHOLE_BLOCKS: usize = 1 << 19;
 /// Minimum number of equal blocks if a prompt ends inside the orphan. One block proves too little, because the last
 /// block of many prompts is the same text of a chat template.
@@ -255,8 +255,8 @@ impl<'a> OrphanSearch<'a> {
         }
     }
 
-    /// Reads the newest lookups for an engine as a whole, up to [`WHOLE_BLOCKS`]. Returns the number of lookups that it
-    /// has passed, including those for other engines.
+    /// Reads the newest lookups for an engine as a whole, up to [`WHOLE_BLOCKS`]. Returns the position in the
+    /// history of the first lookup that didn't fit.
     fn read_newest(&mut self, history: &History, engine: &Registration) -> usize {
         let mut blocks = 0;
         let mut passed = 0;

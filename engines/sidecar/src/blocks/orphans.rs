@@ -21,9 +21,10 @@ const MAX_BYTES: usize = 16 << 20;
 const NAME_BYTES: usize = 24;
 /// How often the nodes are asked about an event. They may still be tokenizing its prompt the first time.
 const MAX_ATTEMPTS: u8 = 3;
-/// Maximum number of probably decoded blocks in one search. A busy engine decodes hundreds of blocks in a second.
+/// Maximum number of events in one search that are [probably decoded](Pending::is_probably_decoded). A busy engine
+/// decodes hundreds of blocks in a second, and searches for them nearly always fail.
 const MAX_DECODED_ORPHANS: usize = 2;
-/// Number of probably decoded blocks that keep their attempt for a later search.
+/// Maximum number of such events that wait for a search. The others are never asked about.
 const MAX_DUE_DECODED_EVENTS: usize = 16;
 
 /// Stored blocks whose parent is unknown.

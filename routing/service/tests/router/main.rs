@@ -17,12 +17,37 @@ use prefixd_proto::inferencecache as wire;
 use prefixd_routing_service::overview::RouterOverview;
 use prefixd_server::config::FixedLimits;
 use prefixd_test_support::ports;
+use std::cell::OnceCell;
 use std::net::SocketAddr;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::transport::Endpoint;
 
 const ROUTER: NodeExtension =
     NodeExtension { settings: &prefixd_routing_service::settings::SETTINGS, start: prefixd_routing_service::start };
+
+/// The router estimates the work of its engines from real time, so a node must get a fair share of a core, whatever
+/// `RUST_TEST_THREADS` says.
+const RUNNING_TESTS_PER_CORE: usize = 3;
+
+static RUNNING_TESTS: LazyLock<Semaphore> = LazyLock::new(|| {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    Semaphore::new(cores * RUNNING_TESTS_PER_CORE)
+});
+
+thread_local! {
+    /// Each test has its own thread, whose end releases the permit.
+    static TEST_PERMIT: OnceCell<SemaphorePermit<'static>> = const { OnceCell::new() };
+}
+
+/// Waits until this test may run nodes.
+async fn acquire_test_permit() {
+    if TEST_PERMIT.with(|held| held.get().is_none()) {
+        let permit = RUNNING_TESTS.acquire().await.unwrap();
+        TEST_PERMIT.with(|held| drop(held.set(permit)));
+    }
+}
 
 /// Starts a node that accepts the router's settings, and waits until it is ready.
 async fn start_node(flags: &[(&str, &str)]) -> Server {
@@ -35,6 +60,7 @@ fn patient_limits() -> FixedLimits {
 }
 
 async fn start_node_with_limits(flags: &[(&str, &str)], limits: FixedLimits) -> Server {
+    acquire_test_permit().await;
     Server::launch(flags, limits, Some(ROUTER)).await.wait_ready().await
 }
 

@@ -165,6 +165,7 @@ async fn reports_an_invalid_certificate_file_with_its_flag() {
     let (_, other_key) = files.pair("other", &ca.issue(&["127.0.0.1"]));
     let expired = files.pair("expired", &ca.issue_until(&["127.0.0.1"], 2001));
     let none = files.write("none", "hello");
+    let unknown_kind = files.write("unknown.key", "-----BEGIN PRIVATE KEY-----\nMAA=\n-----END PRIVATE KEY-----\n");
     let (dir, missing) = (files.path("").display().to_string(), "/nonexistent/c".to_owned());
     let open = |port: &str, cert: &str, key: &str, ca: Option<(&str, &str)>| {
         let mut args = ServeArgs::default();
@@ -185,6 +186,7 @@ async fn reports_an_invalid_certificate_file_with_its_flag() {
         (&none, &key, "cert", "no certificate in PEM"),
         (&cert, &none, "key", "no private key in PEM"),
         (&cert, &other_key, "key", "is not the key of --"),
+        (&cert, &unknown_kind, "key", "ECDSA with P-256 or P-384"),
         (&expired.0, &expired.1, "cert", "has expired"),
     ] {
         let path = if at_fault == "cert" { cert } else { key };

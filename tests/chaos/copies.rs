@@ -43,6 +43,25 @@ fn relay(listener: TcpListener, target: &str) -> SocketAddr {
     addr
 }
 
+/// Lets the other nodes list n0 by a host name. A node takes this spelling of an IP address for a name, which the C library
+/// resolves without DNS.
+fn list_n0_by_name(cluster: &mut Cluster) {
+    let host_name = format!("{:#x}", cluster.nodes[0].host.parse::<Ipv4Addr>().unwrap().to_bits());
+    for node in &mut cluster.nodes[1..] {
+        node.peers[0] = format!("n0={host_name}:9091");
+    }
+}
+
+/// Returns `--peers` entries with which the calls to `nodes` come from `host`.
+async fn peers_through_relays(host: &str, nodes: &[Node]) -> Vec<String> {
+    let mut peers = Vec::new();
+    for node in nodes {
+        let listener = TcpListener::bind((host, 0)).await.unwrap();
+        peers.push(format!("{}={}", node.name, relay(listener, &node.node_addr())));
+    }
+    peers
+}
+
 async fn assert_unharmed(cluster: &mut Cluster, producer: &Producer) {
     assert!(cluster.nodes.iter().all(|node| !node.log().contains("rejoins empty")), "{}", cluster.logs());
     cluster.start().await;
@@ -65,11 +84,7 @@ fn move_files_back(cluster: &mut Cluster) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_recovered_clone_at_an_unlisted_address_is_ignored() {
     let mut cluster = Cluster::new(3, &[]);
-    // A node takes this spelling of an IP address for a host name, which the C library resolves without DNS.
-    let host_name = format!("{:#x}", cluster.nodes[0].host.parse::<Ipv4Addr>().unwrap().to_bits());
-    for node in &mut cluster.nodes[1..] {
-        node.peers[0] = format!("n0={host_name}:9091");
-    }
+    list_n0_by_name(&mut cluster);
     cluster.start().await;
     let mut drill = Cluster::new(1, &[]);
     let clone = &mut drill.nodes[0];
@@ -78,13 +93,31 @@ async fn a_recovered_clone_at_an_unlisted_address_is_ignored() {
     let producer = Producer::new(0);
     producer.report_all(&cluster, 0, 0..20).await;
 
-    for node in &cluster.nodes[1..] {
-        let listener = TcpListener::bind((clone.host.as_str(), 0)).await.unwrap();
-        clone.peers.push(format!("{}={}", node.name, relay(listener, &node.node_addr())));
-    }
+    clone.peers = peers_through_relays(&clone.host, &cluster.nodes[1..]).await;
     drill.start().await;
     cluster.nodes[0].stop_cleanly().await;
     tokio::time::sleep(CONTACT).await;
+    assert_unharmed(&mut cluster, &producer).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_starts_first_at_a_new_address_is_not_taken_for_a_clone() {
+    let mut cluster = Cluster::new(3, &[]);
+    list_n0_by_name(&mut cluster);
+    cluster.start().await;
+    let producer = Producer::new(0);
+    producer.report_all(&cluster, 0, 0..20).await;
+    for node in &cluster.nodes[1..] {
+        cluster.wait("the stored history", async || std::fs::metadata(node.data_dir.join("peer_disks"))).await;
+    }
+    cluster.kill_all();
+
+    // The name keeps its old address.
+    let new_host = cluster.addresses.host(3);
+    cluster.nodes[0].peers = peers_through_relays(&new_host, &cluster.nodes[1..]).await;
+    cluster.nodes[0].host = new_host;
+    cluster.nodes[0].start();
+    cluster.wait_status(0, "a start without peers", |status| status.ready).await;
     assert_unharmed(&mut cluster, &producer).await;
 }
 

@@ -27,6 +27,7 @@ use prefixd_proto::node::node_server::{Node, NodeServer};
 use prefixd_storage::{LogPos, Vote};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -106,9 +107,11 @@ impl NodeService {
         // The members are unknown until Raft runs.
         let members = context.members();
         let is_listed = members.is_empty() || members.iter().any(|member| member.node_id == disk.node_id);
-        request.cluster_id.as_ref() == cluster_id.to_be_bytes()
-            && is_listed
-            && context.disk_history.is_latest_copy(&disk)
+        // This node may have been down during the member's start. Once the member has answered, its start is known.
+        let has_answered = context.peers.has_answered(disk.node_id, Duration::MAX);
+        let is_missed_start = !has_answered && context.disk_history.is_later_start(&disk);
+        let has_latest_disk = context.disk_history.is_latest_copy(&disk) || is_missed_start;
+        request.cluster_id.as_ref() == cluster_id.to_be_bytes() && is_listed && has_latest_disk
     }
 
     /// Checks and converts an append request. Distrusts the disk if the request shows that its log has diverged.

@@ -87,6 +87,12 @@ impl DiskHistory {
         disk.start_id == record.start_id || record.incarnation == 0
     }
 
+    /// True if the disk has a later start than the recorded one, and has all recorded entries.
+    pub(crate) fn is_later_start(&self, disk: &DiskState) -> bool {
+        let Some(record) = self.records.lock().get(&disk.node_id).copied() else { return false };
+        disk.incarnation > record.incarnation && disk.last >= record.committed
+    }
+
     fn record_start(&self, record: &mut PeerDisk, incarnation: u64, start_id: u64) {
         if incarnation > record.incarnation {
             record.incarnation = incarnation;
@@ -263,6 +269,7 @@ mod tests {
         let copy = DiskState { incarnation: 4, start_id: 44, last: Some(pos(4, 20)), is_starting: false, ..disk() };
         history.check(&copy).unwrap();
         assert!(!history.is_latest_copy(&copy));
+        assert!(!history.is_later_start(&copy), "the copy lacks committed entries");
         history.check(&disk()).unwrap();
         assert!(history.is_latest_copy(&disk()));
         assert!(!history.is_latest_copy(&DiskState { last: disk().last, ..copy }), "the clone of an idle cluster");

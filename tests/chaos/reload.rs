@@ -101,9 +101,8 @@ async fn watches_of_pods_start_and_end_with_their_sources() {
     let mut cluster =
         Cluster::new(1, &["--config", &files.write("settings", "engines = ''"), "--reload-interval", "20ms"]);
     cluster.nodes[0].env.push(("KUBECONFIG".into(), files.write("kubeconfig", &kubeconfig)));
-    // As in a company's network, there is a proxy, from which the API server is exempt.
+    // As in a company's network, there is a proxy, from which an API server on this machine is exempt.
     cluster.nodes[0].env.push(("HTTPS_PROXY".into(), "http://proxy.invalid:3128".into()));
-    cluster.nodes[0].env.push(("NO_PROXY".into(), "127.0.0.1".into()));
     cluster.start().await;
     for (namespace, expected) in [
         ("first", &["first:80?a=b has no ready pod"][..]),

@@ -7,6 +7,7 @@ use kube::runtime::reflector::store::Writer;
 use kube::runtime::watcher::{self, Event, watcher};
 use kube::{Api, Client, Resource};
 use parking_lot::Mutex;
+use prefixd_net::BaseUrl;
 use prefixd_proto::finding::{Finding, Severity};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
@@ -31,11 +32,21 @@ const MAX_BATCH: usize = 1_024;
 pub async fn connect(flag: &str) -> anyhow::Result<Client> {
     let context = || format!("{flag} needs access to Kubernetes");
     let mut config = kube::Config::infer().await.with_context(context)?;
+    if is_exempt_from_proxy(&config) {
+        config.proxy_url = None;
+    }
     // kubectl and curl also accept a proxy without a scheme.
     if let Some(proxy) = config.proxy_url.as_mut().filter(|proxy| proxy.scheme().is_none()) {
         *proxy = format!("http://{proxy}").parse().with_context(context)?;
     }
     Client::try_from(config).with_context(context)
+}
+
+/// True if the API server is on this machine, and the proxy comes from the environment. kubectl then connects directly.
+fn is_exempt_from_proxy(config: &kube::Config) -> bool {
+    let is_local = config.cluster_url.to_string().parse::<BaseUrl>().is_ok_and(|url| url.is_loopback());
+    let mut environment_proxies = ["HTTPS_PROXY", "https_proxy"].into_iter().flat_map(std::env::var);
+    is_local && environment_proxies.any(|proxy| proxy.parse().ok() == config.proxy_url)
 }
 
 /// The operations that currently fail. Clones share the same record.

@@ -226,7 +226,7 @@ impl DataDir {
             witness: exists(WITNESS_FILE_NAME)?,
             store: exists(STORE_FILE_NAME)?,
             identity: exists(IDENTITY_FILE_NAME)?,
-            snapshots: fs::read_dir(&snapshots).map_err(DataDirError::io(&snapshots))?.next().is_some(),
+            snapshots: !restoring::content_paths(&snapshots).map_err(DataDirError::io(&snapshots))?.is_empty(),
         };
         let dir = DataDir { path: path.to_owned(), presence, lock };
         dir.check_presence()?;

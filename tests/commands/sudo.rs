@@ -66,4 +66,10 @@ async fn a_node_names_the_owner_of_a_file_that_it_cannot_open() {
         assert!(node.log().contains(&problem), "{}", node.log());
     }
     assert!(node.log().contains(&format!("chown -R {SERVICE_USER} ")), "{}", node.log());
+
+    node.data_dir.set_extension("shared");
+    std::fs::create_dir_all(node.data_dir.join("another-program")).unwrap();
+    node.start();
+    node.wait_failure().await;
+    assert!(node.log().contains("a directory that only this node uses"), "{}", node.log());
 }

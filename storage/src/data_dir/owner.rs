@@ -9,6 +9,7 @@ use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 use rustix::process::geteuid;
 
+use super::restoring::content_paths;
 use super::space::node_files;
 use super::{DataDirError, IDENTITY_FILE_NAME, LOCK_FILE_NAME, PEER_DISKS_FILE_NAME, PROMISE_FILE_NAME, identity_path};
 
@@ -33,7 +34,10 @@ pub fn keeping_owner<T>(data_dir: &Path, write: impl FnOnce() -> T) -> Result<T,
         // The user could have linked any file of root into the directory.
         let has_other_names = metadata.is_file() && metadata.nlink() > 1;
         if metadata.uid() == ROOT_UID && !has_other_names {
-            lchown(&path, Some(owner.uid()), Some(owner.gid())).map_err(DataDirError::io(&path))?;
+            lchown(&path, Some(owner.uid()), Some(owner.gid())).map_err(|error| {
+                let problem = format!("was written, but can't be given to user {}: {error}", owner.uid());
+                DataDirError::Io { path, source: io::Error::new(error.kind(), problem) }
+            })?;
         }
     }
     Ok(result)
@@ -55,14 +59,23 @@ pub fn check_owner(data_dir: &Path) -> Result<(), DataDirError> {
         let access = accessat(CWD, &path, needed, AtFlags::EACCESS);
         if owner != user && access == Err(Errno::ACCESS) {
             let advice = format!(
-                "permission denied: its owner is user {owner}, and prefixd runs as user {user}; run prefixd as the \
-                 owner, or run `chown -R {user} {}` as root",
-                data_dir.display()
+                "permission denied: its owner is user {owner}, and prefixd runs as user {user}; {}",
+                owner_remedy(data_dir, user)
             );
             return Err(DataDirError::Io { path, source: io::Error::new(io::ErrorKind::PermissionDenied, advice) });
         }
     }
     Ok(())
+}
+
+/// Says how `user` can get a data directory. A directory with the files of others, such as `/var/lib`, must keep its owner.
+fn owner_remedy(data_dir: &Path, user: u32) -> String {
+    let is_empty = content_paths(data_dir).is_ok_and(|paths| paths.is_empty());
+    if is_empty || identity_path(data_dir).exists() {
+        format!("run prefixd as the owner, or run `chown -R {user} {}` as root", data_dir.display())
+    } else {
+        format!("--data-dir must name a directory that only this node uses, and that belongs to user {user}")
+    }
 }
 
 /// Returns the paths of the lock and of a node's files and directories.

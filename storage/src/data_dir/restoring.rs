@@ -93,7 +93,7 @@ impl DataDir {
 }
 
 /// Returns the sorted content of a directory without the lock and `lost+found`.
-fn content_paths(dir: &Path) -> io::Result<Vec<PathBuf>> {
+pub(super) fn content_paths(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
     found.retain(|path| path.file_name().is_none_or(|name| name != LOST_AND_FOUND && name != LOCK_FILE_NAME));
     found.sort();

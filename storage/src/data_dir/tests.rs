@@ -272,6 +272,13 @@ fn refuses_an_unfinished_restore_until_it_is_repeated() {
 }
 
 #[test]
+fn a_new_volume_for_the_snapshots_counts_as_empty() {
+    let home = tempfile::tempdir().unwrap();
+    fs::create_dir_all(home.path().join("snapshots/lost+found")).unwrap();
+    assert!(!DataDir::open(home.path()).unwrap().presence().snapshots);
+}
+
+#[test]
 fn an_aborted_restore_leaves_an_empty_directory() {
     let home = tempfile::tempdir().unwrap();
     fs::create_dir(home.path().join("lost+found")).unwrap();

@@ -46,6 +46,10 @@ async fn the_check_needs_the_right_to_report_and_a_layer_with_full_attention() {
         assert!(!output.succeeded && output.text().contains(expected), "{}", output.text());
     }
 
+    events.store_in(Some("cpu"), None, None, &[2], &[7; 16]).await;
+    let output = check("producer").await;
+    assert!(!output.succeeded, "an offloaded chunk hides the sliding window: {}", output.text());
+
     events.store(None, &[1], &[7; 16]).await;
     let output = check("producer").await;
     assert!(output.succeeded, "{}", output.text());

@@ -56,7 +56,8 @@ pub struct Replayed {
 /// The socket can't be reached or doesn't answer.
 pub async fn replay(replay_address: &str) -> io::Result<Replayed> {
     let mut blocks = Blocks::default();
-    let mut has_indexable_block = false;
+    let mut has_gpu_block = false;
+    let mut has_offloaded_block = false;
     let mut unindexable = None;
     replay_all(replay_address, |message| {
         let batch = decode::decode(message);
@@ -71,7 +72,8 @@ pub async fn replay(replay_address: &str) -> io::Result<Replayed> {
             blocks.apply(event);
             let Event::Stored(stored) = event else { continue };
             match check_indexable(stored) {
-                Ok(()) => has_indexable_block = true,
+                Ok(()) if stored.medium == Medium::Gpu => has_gpu_block = true,
+                Ok(()) => has_offloaded_block = true,
                 // A copy in another tier has no tokens, so the attention is the better explanation.
                 Err(Unindexable::UnknownFormat) if unindexable.is_some() => {}
                 Err(reason) => unindexable = Some(reason),
@@ -79,6 +81,9 @@ pub async fn replay(replay_address: &str) -> io::Result<Replayed> {
         }
     })
     .await?;
+    // The events of LMCache don't name their attention, so they count only if the GPU's events don't contradict them.
+    let is_sparse = matches!(unindexable, Some(Unindexable::SlidingWindows | Unindexable::NoFullAttention));
+    let has_indexable_block = has_gpu_block || (has_offloaded_block && !is_sparse);
     Ok(Replayed { prompt: blocks.longest_prompt(), unindexable: unindexable.filter(|_| !has_indexable_block) })
 }
 

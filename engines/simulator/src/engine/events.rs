@@ -160,7 +160,7 @@ impl EventPublisher {
     }
 
     /// The same for any tier and adapter.
-    async fn store_in(
+    pub async fn store_in(
         &mut self,
         medium: Option<&str>,
         adapter: Option<&str>,

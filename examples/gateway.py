@@ -136,8 +136,12 @@ class Gateway:
             self.has_warned_of_render = True
             logging.warning("%s has no /render (vLLM: --enable-scale-out): lookups can miss reasoning and images", url)
         fields = {name: value for name, value in body.items() if name not in STREAMING_FIELDS}
-        if isinstance(batch := body.get("prompt"), list) and batch:
-            fields["prompt"] = batch[0]
+        prompt = body.get("prompt")
+        if isinstance(prompt, list) and prompt and not isinstance(prompt[0], int):
+            # A batch is routed by its first prompt.
+            prompt = fields["prompt"] = prompt[0]
+        if isinstance(prompt, list):
+            return Prompt(prompt) if all(is_token_id(item) for item in prompt) else Prompt()
         async with post(f"{url}/tokenize", json=fields) as answer:
             raise_for_engine_failure(answer)
             return Prompt((await answer.json())["tokens"]) if answer.ok else Prompt()
@@ -180,6 +184,10 @@ class Gateway:
         if len(engines) == len(self.urls):
             engines.remove(min(engines, key=self.excluded_until.__getitem__))
         return engines
+
+
+def is_token_id(value: object) -> bool:
+    return isinstance(value, int) and 0 <= value < 2**32
 
 
 def rendered_prompt(rendered: Any) -> Prompt:

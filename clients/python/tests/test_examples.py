@@ -195,6 +195,9 @@ async def test_the_gateway_uses_a_secured_index_and_an_engine_without_render(
             await wait_for_engines(http, f"http://{gateway}", 1)
             async with http.post(f"http://{gateway}/v1/chat/completions", json=chat | {"stream": True}) as response:
                 assert response.headers["x-matched-tokens"] == "128"
+            for prompt, matched in [(token_ids, "128"), ([token_ids], "128"), ([1, -1, "a"], "0")]:
+                async with http.post(f"http://{gateway}/v1/completions", json={"model": MODEL, "prompt": prompt}) as response:
+                    assert response.headers["x-matched-tokens"] == matched
 
 
 def test_the_producer_reports_stored_and_evicted_blocks(node: Node, start: Start) -> None:

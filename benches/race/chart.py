@@ -1,4 +1,4 @@
-"""Draws the picture of the README from the table of the races, as SVG.
+"""Draws the picture of the benchmarks from the table of the races, as SVG.
 
     chart.py docs/router/benchmarks.md >docs/router/race.svg
 """

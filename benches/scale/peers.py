@@ -330,6 +330,8 @@ async def measure_decoding(binary, seconds, is_registered, *flags):
             engines.append(DecodingEngine(PrefixdClient(engine, workload)))
 
         async def fill_cache(engine):
+            # From a few scattered blocks without any prompt, the nodes can infer a multiple of the block size.
+            await engine.client.change(random_hashes(ANSWER_BLOCKS))
             for _ in range(ANSWER_BLOCKS * BLOCK // steps):
                 await engine.decode(steps)
             engine.is_full = True

@@ -94,6 +94,8 @@ async fn a_recovered_clone_at_an_unlisted_address_is_ignored() {
     producer.report_all(&cluster, 0, 0..20).await;
 
     clone.peers = peers_through_relays(&clone.host, &cluster.nodes[1..]).await;
+    // A clone that finds the real n0 at its own address refuses to start.
+    clone.peers.push(format!("n0={}", clone.node_addr()));
     drill.start().await;
     cluster.nodes[0].stop_cleanly().await;
     tokio::time::sleep(CONTACT).await;

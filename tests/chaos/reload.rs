@@ -92,6 +92,21 @@ async fn a_watch_uses_a_proxy_without_a_scheme() {
     assert!(tokio::time::timeout(WAIT_LIMIT, proxy.accept()).await.is_ok(), "{}", node.log());
 }
 
+#[tokio::test]
+async fn a_watch_bypasses_the_proxy_for_a_host_in_no_proxy() {
+    let api_server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    // Linux connects 0.0.0.0 to this machine, but the node doesn't exempt it from the proxy as a loopback address.
+    let url = format!("http://0.0.0.0:{}", api_server.local_addr().unwrap().port());
+    let files = TestFiles::new();
+    let mut cluster = Cluster::new(1, &["--engines=pods://first:80?a=b"]);
+    let node = &mut cluster.nodes[0];
+    node.env.push(("KUBECONFIG".into(), files.write("kubeconfig", &kubeconfig(&url))));
+    node.env.push(("HTTPS_PROXY".into(), "http://proxy.invalid:3128".into()));
+    node.env.push(("NO_PROXY".into(), "0.0.0.0".into()));
+    node.start();
+    assert!(tokio::time::timeout(WAIT_LIMIT, api_server.accept()).await.is_ok(), "{}", node.log());
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watches_of_pods_start_and_end_with_their_sources() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -107,7 +107,7 @@ impl NodeService {
         // The members are unknown until Raft runs.
         let members = context.members();
         let is_listed = members.is_empty() || members.iter().any(|member| member.node_id == disk.node_id);
-        // This node may have been down during the member's start. Once the member has answered, its start is known.
+        // An unrecorded start is that of a clone, unless this node has restarted too and the member hasn't answered since.
         let has_answered = context.peers.has_answered(disk.node_id, Duration::MAX);
         let is_missed_start = !has_answered && context.disk_history.is_later_start(&disk);
         let has_latest_disk = context.disk_history.is_latest_copy(&disk) || is_missed_start;

@@ -87,7 +87,7 @@ impl DiskHistory {
         disk.start_id == record.start_id || record.incarnation == 0
     }
 
-    /// True if the disk has a later start than the recorded one, and has all recorded entries.
+    /// True if the disk has a higher incarnation than its record, and its log reaches the recorded committed entry.
     pub(crate) fn is_later_start(&self, disk: &DiskState) -> bool {
         let Some(record) = self.records.lock().get(&disk.node_id).copied() else { return false };
         disk.incarnation > record.incarnation && disk.last >= record.committed

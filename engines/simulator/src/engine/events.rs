@@ -159,7 +159,7 @@ impl EventPublisher {
         self.store_in(None, None, parent, names, tokens).await;
     }
 
-    /// The same for any tier and adapter.
+    /// Like [`Self::store`], for the tier that vLLM calls `medium` and a LoRA adapter. `None` omits the field.
     pub async fn store_in(
         &mut self,
         medium: Option<&str>,

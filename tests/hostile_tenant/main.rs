@@ -195,6 +195,8 @@ struct Phase {
 
 /// Sends rounds of calls to each node for some time, while the honest tenant reports its chains and looks them up.
 async fn run_phase(cluster: &Cluster, honest: &Producer, calls: fn(u64) -> Vec<Call>, duration: Duration) -> Phase {
+    // An attacker delays the reports to a follower more than those to the leader.
+    let follower = &cluster.nodes[(cluster.leader().await + 1) % NODES];
     let (stop, bytes) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let cpu = || cluster.nodes.iter().map(|node| node.cpu_time().as_secs_f64()).sum::<f64>();
     let (cpu_before, began) = (cpu(), Instant::now());
@@ -217,7 +219,7 @@ async fn run_phase(cluster: &Cluster, honest: &Producer, calls: fn(u64) -> Vec<C
             })
         })
         .collect();
-    let (reporter, reports_stop, mut reporting) = (honest.clone(), stop.clone(), cluster.nodes[1].client());
+    let (reporter, reports_stop, mut reporting) = (honest.clone(), stop.clone(), follower.client());
     let reports = tokio::spawn(async move {
         let mut reports = Durations::default();
         for of in (0..HONEST_CHAINS).cycle() {

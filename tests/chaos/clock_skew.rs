@@ -43,7 +43,7 @@ async fn measure_lifetime(cluster: &Cluster, first_chain: u64) -> Duration {
     for chain in first_chain..first_chain + 20 {
         let producer = Producer::new(SHORT_LIVED);
         let reported = Instant::now();
-        if producer.report(&mut cluster.nodes[0].client(), chain).await.is_err() {
+        if producer.report(&cluster.nodes[0].client(), chain).await.is_err() {
             continue;
         }
         // On a busy machine the other nodes may apply the report only after its lifetime. Then the next chain is tried.

@@ -70,6 +70,10 @@ async fn rejects_writes_below_the_disk_reserve_and_resumes() {
             };
             cluster.wait("the verdict", verdict).await;
         }
+        if affected == Affected::Follower {
+            // A disk is rarely freed within seconds. The node falls behind, and asks its clients to reconnect.
+            cluster.wait_status(full[0], "the loss of its readiness", |s| !s.ready).await;
+        }
         if affected == Affected::Leader {
             let old = format!("n{leader}");
             let is_other = |s: &StatusResponse| s.members.iter().any(|m| Some(m.node_id) == s.leader && m.name != old);
@@ -77,7 +81,7 @@ async fn rejects_writes_below_the_disk_reserve_and_resumes() {
         }
         traffic.wait_acknowledged(&others, 20, &cluster).await;
         let node = &cluster.nodes[full[0]];
-        let error = Producer::new(10 + full[0]).report(&mut node.client(), 1).await.unwrap_err();
+        let error = Producer::new(10 + full[0]).report(&node.client(), 1).await.unwrap_err();
         assert_eq!(error.code(), Code::ResourceExhausted, "{error}");
         traffic.wait_lookups(&cluster).await;
         assert_eq!(metric(node, "prefixd_storage_disk_condition{condition=\"low\"}").await, 1.0);

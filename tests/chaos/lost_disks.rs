@@ -89,8 +89,7 @@ async fn two_empty_nodes_of_three_create_no_cluster() {
             .await;
         let survivor = cluster.wait_status(kept, "any status", |_| true).await;
         assert_eq!(survivor.cluster_id, cluster_id);
-        let mut client = cluster.nodes[kept].client();
-        let error = Producer::new(0).report(&mut client, 1).await.unwrap_err();
+        let error = Producer::new(0).report(&cluster.nodes[kept].client(), 1).await.unwrap_err();
         assert_eq!(error.code(), tonic::Code::Unavailable, "{error}");
         // With the last disk lost too, no data is left that a new cluster could contradict.
         cluster.kill_all();

@@ -6,6 +6,7 @@ use prefixd_harness::http::metric;
 use prefixd_harness::in_process::{lookup, update};
 use prefixd_harness::network::Network;
 use prefixd_harness::options::seeded_rng;
+use prefixd_harness::retry::retry_unprocessed;
 use prefixd_proto::inferencecache::StreamMetricsRequest;
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
 use std::time::Instant;
@@ -70,10 +71,7 @@ async fn a_node_without_a_quorum_stays_ready_and_asks_stubs_to_reconnect() {
     cluster.nodes[1..].iter().for_each(|peer| peer.kill());
 
     let has_reconnected = async || {
-        // Unlike the stubs, tonic doesn't repeat a call that it couldn't send after GOAWAY.
-        if stub.lookup_route(lookup("a")).await.is_err() {
-            stub.lookup_route(lookup("a")).await.unwrap();
-        }
+        retry_unprocessed(&stub, |mut stub| async move { stub.lookup_route(lookup("a")).await }).await.unwrap();
         assert!(node.status().await.unwrap().ready);
         let connections = metric(node, "prefixd_grpc_connections").await;
         if connections >= 2.0 { Ok(()) } else { Err(connections) }

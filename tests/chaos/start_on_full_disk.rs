@@ -21,7 +21,7 @@ async fn assert_serves_snapshot(cluster: &Cluster, i: usize, producer: &Producer
     // The first chain is in every snapshot.
     let answer = node.client().lookup_route(producer.lookup(0)).await.unwrap().into_inner();
     assert!(!answer.replica_scores.is_empty(), "{answer:?}\n{}", cluster.logs());
-    let error = Producer::new(10 + i).report(&mut node.client(), 1).await.unwrap_err();
+    let error = Producer::new(10 + i).report(&node.client(), 1).await.unwrap_err();
     assert_eq!(error.code(), Code::ResourceExhausted, "{error}");
     assert_eq!(metric(node, "prefixd_storage_disk_condition{condition=\"reopening\"}").await, 1.0);
 }

@@ -150,18 +150,18 @@ async fn a_restored_node_does_not_serve_beside_its_old_cluster() {
     cluster.nodes[1].start();
     let is_held_back = |reason: &str| reason.contains(&format!("are running as cluster {old_id}"));
     cluster.wait_status(1, "the other cluster", |s| !s.ready && is_held_back(&s.unready_reason)).await;
-    let error = producer.report(&mut cluster.nodes[1].client(), 90).await.unwrap_err();
+    let error = producer.report(&cluster.nodes[1].client(), 90).await.unwrap_err();
     assert_eq!(error.code(), tonic::Code::Unavailable, "{error:?}");
 
     // Without the old cluster it serves, and withdraws when that comes back.
     cluster.nodes[0].stop_cleanly().await;
     cluster.nodes[2].stop_cleanly().await;
     cluster.wait_status(1, "being ready alone", |s| s.ready && s.role == "leader").await;
-    producer.report(&mut cluster.nodes[1].client(), 91).await.unwrap();
+    producer.report(&cluster.nodes[1].client(), 91).await.unwrap();
     cluster.nodes[0].start();
     cluster.nodes[2].start();
     cluster.wait_status(1, "the other cluster", |s| !s.ready && is_held_back(&s.unready_reason)).await;
-    let error = producer.report(&mut cluster.nodes[1].client(), 92).await.unwrap_err();
+    let error = producer.report(&cluster.nodes[1].client(), 92).await.unwrap_err();
     assert_eq!(error.code(), tonic::Code::Unavailable, "{error:?}");
     cluster.assert_no_panic();
 }

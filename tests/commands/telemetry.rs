@@ -69,13 +69,13 @@ async fn spans_describe_lookups_and_the_reports_through_a_follower() {
     let text = format!("{span:?}");
     assert!(["acme", "llama", &reason].iter().all(|word| text.contains(word)) && !text.contains("secret"), "{text}");
 
-    cluster.wait("a report", async || Producer::new(0).report(&mut follower.client(), 1).await).await;
+    cluster.wait("a report", async || Producer::new(0).report(&follower.client(), 1).await).await;
     let commit = find(&|span| span.name == "commit").await;
     assert!(commit.end_time_unix_nano > commit.start_time_unix_nano, "the leader's times are missing");
     assert!(find(&|span| span.span_id == commit.parent_span_id).await.name.ends_with("ReportCacheState"));
 
     cluster.nodes[leader].kill();
-    Producer::new(0).report(&mut follower.client(), 1).await.unwrap_err();
+    Producer::new(0).report(&follower.client(), 1).await.unwrap_err();
     find(&|span| span.status.as_ref().is_some_and(|status| status.code() == StatusCode::Error)).await;
 }
 

@@ -98,7 +98,7 @@ async fn a_node_with_a_low_disk_answers_lookups_and_refuses_reports_and_backups(
     cluster.wait_status(0, "a low disk", |status| status.unready_reason.contains("low on space")).await;
     cluster.wait_status(0, "its entries", |status| status.ready && status.entries >= entries).await;
     producer.assert_all_found(&cluster).await;
-    assert!(Producer::new(1).report(&mut cluster.nodes[0].client(), 0).await.is_err());
+    assert!(Producer::new(1).report(&cluster.nodes[0].client(), 0).await.is_err());
     let file = cluster.root().join("index.pfbk").display().to_string();
     ctl(&cluster, 0, &["backup", &file]).await.assert_refused(&["free"]);
 }

@@ -150,7 +150,7 @@ async fn a_failed_sync_is_not_repeated() {
         cluster.start().await;
         let node = &cluster.nodes[0];
         error.arm();
-        let report = Producer::new(0).report(&mut node.client(), 0).await;
+        let report = Producer::new(0).report(&node.client(), 0).await;
         // The witness is synced in the background.
         assert!(report.is_err() || file == "log.mark");
         node.wait_failure().await;

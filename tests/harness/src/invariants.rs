@@ -254,7 +254,7 @@ impl NodeChecker {
             let fence = self.reported.lock().unwrap().fences.get(&number).copied();
             let Some((until, index)) = fence.filter(|(_, index)| *index <= status.applied_index) else { continue };
             let (checked, mismatches) =
-                producer.check_samples(&mut self.lookups, until, index, SAMPLES, &mut self.rng).await;
+                producer.check_samples(&self.lookups, until, index, SAMPLES, &mut self.rng).await;
             self.counts.chains.fetch_add(checked as u64, Ordering::Relaxed);
             if mismatches.is_empty() || !self.is_same_process(status).await {
                 continue;

@@ -21,6 +21,7 @@ pub mod network;
 pub mod options;
 pub mod producer;
 pub mod proxy;
+pub mod retry;
 pub mod shim;
 pub mod small_disks;
 pub mod traffic;

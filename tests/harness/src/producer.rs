@@ -7,20 +7,22 @@
 use crate::cluster::{Cluster, WAIT_LIMIT};
 use crate::durations::Durations;
 use crate::options::sized;
+use crate::retry::retry_unprocessed;
 use prefixd_proto::call_failure::CallFailure;
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
-use prefixd_proto::inferencecache::{CacheEvent, CacheStateUpdate, LookupRouteRequest, PrefixEntry, cache_event};
+use prefixd_proto::inferencecache::{
+    CacheEvent, CacheStateUpdate, LookupRouteRequest, LookupRouteResponse, PrefixEntry, cache_event,
+};
 use prefixd_proto::{ACK_AFTER_COMMIT, ACK_HEADER};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use std::collections::BTreeMap;
-use std::error::Error;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request, Response, Status};
 
 /// Blocks of each reported chain.
 const BLOCKS: u64 = 4;
@@ -29,6 +31,7 @@ const CHAIN_TOKENS: i32 = BLOCK_TOKENS * BLOCKS as i32;
 
 /// A node gives up after ten seconds, and may be paused for twenty.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Errors that are listed for each node.
 pub const MAX_LISTED_ERRORS: usize = 20;
 const MIN_PAUSE: Duration = Duration::from_millis(4);
@@ -113,20 +116,6 @@ fn is_broken_connection(status: &Status) -> bool {
     matches!(CallFailure::from_status(status), CallFailure::Broken(_))
 }
 
-/// True if a call was never sent, or was sent after the node's graceful GOAWAY. The stubs of the gRPC project repeat
-/// such a call by themselves, and docs/index/contract.md tells the users of tonic to do so.
-fn is_unprocessed(status: &Status) -> bool {
-    for source in std::iter::successors(status.source(), |&error| error.source()) {
-        if source.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_canceled) {
-            return true;
-        }
-        if let Some(error) = source.downcast_ref::<h2::Error>() {
-            return error.is_go_away() && error.reason() == Some(h2::Reason::NO_ERROR);
-        }
-    }
-    false
-}
-
 /// Hash of a block of a chain that a producer reports.
 pub fn block_hash(producer: usize, chain: u64, block: u64) -> Vec<u8> {
     let mut bytes = (producer as u64).to_be_bytes().to_vec();
@@ -186,10 +175,40 @@ impl Producer {
         }
     }
 
+    /// Sends the report of a chain. Returns whether the node has accepted it.
+    async fn send_report(&self, client: &InferenceCacheClient<Channel>, chain: u64) -> Result<bool, Status> {
+        let call = |mut client: InferenceCacheClient<Channel>| async move {
+            client.report_cache_state(tokio_stream::once(self.update(chain))).await
+        };
+        Ok(retry_unprocessed(client, call).await?.into_inner().accepted)
+    }
+
+    /// Sends the eviction of a chain's last block, and waits for its commit. Returns whether the node has accepted it.
+    async fn send_eviction(&self, client: &InferenceCacheClient<Channel>, chain: u64) -> Result<bool, Status> {
+        let call = |mut client: InferenceCacheClient<Channel>| async move {
+            client.publish_event(committed(self.eviction(chain))).await
+        };
+        Ok(retry_unprocessed(client, call).await?.into_inner().accepted)
+    }
+
+    /// Looks a chain up.
+    async fn send_lookup(
+        &self,
+        client: &InferenceCacheClient<Channel>,
+        chain: u64,
+    ) -> Result<Response<LookupRouteResponse>, Status> {
+        let call = |mut client: InferenceCacheClient<Channel>| async move {
+            let mut request = Request::new(self.lookup(chain));
+            request.set_timeout(LOOKUP_TIMEOUT);
+            client.lookup_route(request).await
+        };
+        retry_unprocessed(client, call).await
+    }
+
     /// Reports one new chain after another to a node until `stop`, and evicts the last block of every fourth chain.
     pub async fn run(
         self,
-        mut client: InferenceCacheClient<Channel>,
+        client: InferenceCacheClient<Channel>,
         node: usize,
         available: Availability,
         stop: Arc<AtomicBool>,
@@ -203,8 +222,7 @@ impl Producer {
             };
             let chain = unused_chains.next().unwrap();
             let began = Instant::now();
-            let report = with_timeout(client.report_cache_state(tokio_stream::once(self.update(chain)))).await;
-            let accepted = report.map(|ack| ack.into_inner().accepted);
+            let accepted = with_timeout(self.send_report(&client, chain)).await;
             // Directly after a restart, the client may not have noticed that its connection is closed.
             let is_first_call = previous_run.replace(run) != Some(run);
             let used_old_connection = is_first_call && accepted.as_ref().is_err_and(is_broken_connection);
@@ -213,8 +231,7 @@ impl Producer {
                 if chain % 4 == 3 {
                     self.set_state(chain, ChainState::MaybeShortened);
                     let began = Instant::now();
-                    let eviction = with_timeout(client.publish_event(committed(self.eviction(chain)))).await;
-                    let accepted = eviction.map(|ack| ack.into_inner().accepted);
+                    let accepted = with_timeout(self.send_eviction(&client, chain)).await;
                     self.record(accepted, chain, ChainState::Shortened, began, available.run(node) == Some(run));
                 }
                 let min_pause = (PAUSE_PER_CHAIN * self.known_chains() as u32).min(MAX_PAUSE);
@@ -264,11 +281,11 @@ impl Producer {
     ///
     /// # Errors
     /// The call was not acknowledged.
-    pub async fn report(&self, client: &mut InferenceCacheClient<Channel>, chain: u64) -> Result<(), Status> {
+    pub async fn report(&self, client: &InferenceCacheClient<Channel>, chain: u64) -> Result<(), Status> {
         assert!(!self.chains.lock().unwrap().contains_key(&chain), "repeating chain {chain} would hide its loss");
         let began = Instant::now();
-        let ack = client.report_cache_state(tokio_stream::once(self.update(chain))).await?.into_inner();
-        assert!(ack.accepted, "an acknowledgement with accepted = false");
+        let accepted = self.send_report(client, chain).await?;
+        assert!(accepted, "an acknowledgement with accepted = false");
         self.record_acknowledged(chain, ChainState::Present, began);
         Ok(())
     }
@@ -276,10 +293,10 @@ impl Producer {
     /// Reports chains to one node, each until it is acknowledged: a busy machine may cost the cluster its leader for a
     /// moment. Fails on errors that a producer must not see.
     pub async fn report_all(&self, cluster: &Cluster, node: usize, chains: Range<u64>) {
-        let mut client = cluster.nodes[node].client();
+        let client = cluster.nodes[node].client();
         for chain in chains {
             let attempt = async || {
-                let result = self.report(&mut client, chain).await;
+                let result = self.report(&client, chain).await;
                 let code = result.as_ref().err().map(Status::code);
                 let is_expected = matches!(code, None | Some(Code::Unavailable | Code::ResourceExhausted));
                 assert!(is_expected, "{result:?}\n{}", cluster.logs());
@@ -293,12 +310,12 @@ impl Producer {
     /// answer states a log index below `min_index`.
     async fn mismatch(
         &self,
-        client: &mut InferenceCacheClient<Channel>,
+        client: &InferenceCacheClient<Channel>,
         chain: u64,
         state: ChainState,
         min_index: u64,
     ) -> Result<Option<String>, Status> {
-        let (headers, answer, _) = client.lookup_route(self.lookup(chain)).await?.into_parts();
+        let (headers, answer, _) = self.send_lookup(client, chain).await?.into_parts();
         let index = headers.get("x-prefixd-applied-index").map(|index| index.to_str().unwrap().parse::<u64>().unwrap());
         // During a handover, the previous process still answers lookups while its successor applies the log.
         if index.is_some_and(|index| index < min_index) {
@@ -315,7 +332,7 @@ impl Producer {
     /// before then. Returns how many were checked, and mismatches. Chains that change meanwhile don't count.
     pub async fn check_samples(
         &self,
-        client: &mut InferenceCacheClient<Channel>,
+        client: &InferenceCacheClient<Channel>,
         until: Instant,
         index: u64,
         count: usize,
@@ -343,11 +360,11 @@ impl Producer {
     pub async fn mismatches(&self, cluster: &Cluster) -> Vec<String> {
         let chains = self.chains.lock().unwrap().clone();
         let checks = cluster.nodes.iter().filter(|node| node.is_running()).map(|node| {
-            let (mut client, name, chains) = (node.client(), node.name.clone(), chains.clone());
+            let (client, name, chains) = (node.client(), node.name.clone(), chains.clone());
             async move {
                 let mut found = Vec::new();
                 for (chain, known) in chains {
-                    match self.mismatch(&mut client, chain, known.state, 0).await {
+                    match self.mismatch(&client, chain, known.state, 0).await {
                         Ok(mismatch) => found.extend(mismatch.map(|mismatch| format!("{name}: {mismatch}"))),
                         Err(status) => found.push(format!("{name}: a lookup failed: {status}")),
                     }
@@ -447,7 +464,7 @@ impl Gateway {
     /// Looks chains up until `stop`. Returns the errors of lookups that failed while the node was available.
     pub async fn run(
         self,
-        mut client: InferenceCacheClient<Channel>,
+        client: InferenceCacheClient<Channel>,
         node: usize,
         available: Availability,
         stop: Arc<AtomicBool>,
@@ -462,17 +479,8 @@ impl Gateway {
                 tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
                 continue;
             };
-            let request = || {
-                let mut request = Request::new(producer.lookup(chain));
-                request.set_timeout(Duration::from_secs(20));
-                request
-            };
             let began = Instant::now();
-            let mut result = client.lookup_route(request()).await;
-            if result.as_ref().is_err_and(is_unprocessed) {
-                result = client.lookup_route(request()).await;
-            }
-            match result {
+            match producer.send_lookup(&client, chain).await {
                 Ok(_) => {
                     let mut answers = self.answers.lock().unwrap();
                     answers.push((Instant::now(), began.elapsed()));

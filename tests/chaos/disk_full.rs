@@ -71,7 +71,7 @@ async fn rejects_writes_below_the_disk_reserve_and_resumes() {
             cluster.wait("the verdict", verdict).await;
         }
         if affected == Affected::Follower {
-            // A disk is rarely freed within seconds. The node falls behind, and asks its clients to reconnect.
+            // The follower appends no entries, exceeds --max-staleness, and sends GOAWAY to its clients.
             cluster.wait_status(full[0], "the loss of its readiness", |s| !s.ready).await;
         }
         if affected == Affected::Leader {

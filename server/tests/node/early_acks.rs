@@ -2,6 +2,7 @@
 
 use super::*;
 use prefixd_harness::producer::committed;
+use prefixd_harness::retry::retry_unprocessed;
 use prefixd_proto::ACK_HEADER;
 use tonic::{Code, Request};
 
@@ -137,16 +138,14 @@ async fn a_caller_reconnects_for_a_new_peer_and_keeps_its_stream_and_its_evictio
     let _peer = Server::start_unready(&[("peers", &peers), ("node_name", "new"), ("bootstrap", "never")]).await;
     // The stream keeps the first connection open.
     wait_until("the client has a second connection", async || {
-        let calls = async {
-            client.report_cache_state(tokio_stream::once(update("a", 100))).await?;
-            client.publish_event(eviction("a")).await?;
-            client.lookup_route(lookup("a")).await
-        };
-        match calls.await {
-            Ok(answer) => assert_ne!(answer.get_ref().reason_code, "PREFIX_MATCH"),
-            // Unlike the stubs, tonic doesn't repeat a call that it couldn't send after GOAWAY.
-            Err(status) => assert!(std::error::Error::source(&status).is_some(), "{status}"),
-        }
+        let store =
+            |mut client: Client| async move { client.report_cache_state(tokio_stream::once(update("a", 100))).await };
+        let evict = |mut client: Client| async move { client.publish_event(eviction("a")).await };
+        let look_up = |mut client: Client| async move { client.lookup_route(lookup("a")).await };
+        retry_unprocessed(&client, store).await.unwrap();
+        retry_unprocessed(&client, evict).await.unwrap();
+        let answer = retry_unprocessed(&client, look_up).await.unwrap();
+        assert_ne!(answer.get_ref().reason_code, "PREFIX_MATCH");
         server.metric("prefixd_grpc_connections").await >= Some(2.0)
     })
     .await;

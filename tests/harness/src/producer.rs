@@ -24,6 +24,8 @@ use std::time::{Duration, Instant};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
+type Client = InferenceCacheClient<Channel>;
+
 /// Blocks of each reported chain.
 const BLOCKS: u64 = 4;
 const BLOCK_TOKENS: i32 = 64;
@@ -31,6 +33,7 @@ const CHAIN_TOKENS: i32 = BLOCK_TOKENS * BLOCKS as i32;
 
 /// A node gives up after ten seconds, and may be paused for twenty.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Deadline of a lookup. It allows for the stalls of a busy machine.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Errors that are listed for each node.
 pub const MAX_LISTED_ERRORS: usize = 20;
@@ -176,28 +179,21 @@ impl Producer {
     }
 
     /// Sends the report of a chain. Returns whether the node has accepted it.
-    async fn send_report(&self, client: &InferenceCacheClient<Channel>, chain: u64) -> Result<bool, Status> {
-        let call = |mut client: InferenceCacheClient<Channel>| async move {
-            client.report_cache_state(tokio_stream::once(self.update(chain))).await
-        };
+    async fn send_report(&self, client: &Client, chain: u64) -> Result<bool, Status> {
+        let call =
+            |mut client: Client| async move { client.report_cache_state(tokio_stream::once(self.update(chain))).await };
         Ok(retry_unprocessed(client, call).await?.into_inner().accepted)
     }
 
     /// Sends the eviction of a chain's last block, and waits for its commit. Returns whether the node has accepted it.
-    async fn send_eviction(&self, client: &InferenceCacheClient<Channel>, chain: u64) -> Result<bool, Status> {
-        let call = |mut client: InferenceCacheClient<Channel>| async move {
-            client.publish_event(committed(self.eviction(chain))).await
-        };
+    async fn send_eviction(&self, client: &Client, chain: u64) -> Result<bool, Status> {
+        let call = |mut client: Client| async move { client.publish_event(committed(self.eviction(chain))).await };
         Ok(retry_unprocessed(client, call).await?.into_inner().accepted)
     }
 
     /// Looks a chain up.
-    async fn send_lookup(
-        &self,
-        client: &InferenceCacheClient<Channel>,
-        chain: u64,
-    ) -> Result<Response<LookupRouteResponse>, Status> {
-        let call = |mut client: InferenceCacheClient<Channel>| async move {
+    async fn send_lookup(&self, client: &Client, chain: u64) -> Result<Response<LookupRouteResponse>, Status> {
+        let call = |mut client: Client| async move {
             let mut request = Request::new(self.lookup(chain));
             request.set_timeout(LOOKUP_TIMEOUT);
             client.lookup_route(request).await
@@ -206,13 +202,7 @@ impl Producer {
     }
 
     /// Reports one new chain after another to a node until `stop`, and evicts the last block of every fourth chain.
-    pub async fn run(
-        self,
-        client: InferenceCacheClient<Channel>,
-        node: usize,
-        available: Availability,
-        stop: Arc<AtomicBool>,
-    ) {
+    pub async fn run(self, client: Client, node: usize, available: Availability, stop: Arc<AtomicBool>) {
         let mut unused_chains = 0..;
         let mut previous_run = available.run(node);
         while !stop.load(Ordering::SeqCst) {
@@ -281,7 +271,7 @@ impl Producer {
     ///
     /// # Errors
     /// The call was not acknowledged.
-    pub async fn report(&self, client: &InferenceCacheClient<Channel>, chain: u64) -> Result<(), Status> {
+    pub async fn report(&self, client: &Client, chain: u64) -> Result<(), Status> {
         assert!(!self.chains.lock().unwrap().contains_key(&chain), "repeating chain {chain} would hide its loss");
         let began = Instant::now();
         let accepted = self.send_report(client, chain).await?;
@@ -310,7 +300,7 @@ impl Producer {
     /// answer states a log index below `min_index`.
     async fn mismatch(
         &self,
-        client: &InferenceCacheClient<Channel>,
+        client: &Client,
         chain: u64,
         state: ChainState,
         min_index: u64,
@@ -332,7 +322,7 @@ impl Producer {
     /// before then. Returns how many were checked, and mismatches. Chains that change meanwhile don't count.
     pub async fn check_samples(
         &self,
-        client: &InferenceCacheClient<Channel>,
+        client: &Client,
         until: Instant,
         index: u64,
         count: usize,
@@ -462,13 +452,7 @@ pub struct Gateway {
 
 impl Gateway {
     /// Looks chains up until `stop`. Returns the errors of lookups that failed while the node was available.
-    pub async fn run(
-        self,
-        client: InferenceCacheClient<Channel>,
-        node: usize,
-        available: Availability,
-        stop: Arc<AtomicBool>,
-    ) -> Vec<Status> {
+    pub async fn run(self, client: Client, node: usize, available: Availability, stop: Arc<AtomicBool>) -> Vec<Status> {
         let producer = Producer::new(node);
         let mut errors = Vec::new();
         for chain in (0..100).cycle() {

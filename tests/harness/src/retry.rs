@@ -1,26 +1,20 @@
-//! The retry that docs/index/contract.md requires of a plain tonic client. The stubs of the gRPC project make it by
-//! themselves.
+//! Transparent retry of a call that a GOAWAY has left unprocessed. The stubs of the gRPC project do this by themselves.
+//! tonic doesn't, so docs/index/contract.md tells its users to retry.
 
 use std::error::Error;
 use tonic::Status;
 
-/// A call can fail twice on a connection that closes: when it opens its stream, and while it waits in hyper's queue.
-const MAX_RETRIES: usize = 2;
-
-/// Makes a call with a clone of `client`, and repeats the call if a GOAWAY has left it unprocessed. A node sends GOAWAY
-/// whenever it is unready, which also happens by accident on a busy machine.
+/// Makes a call with a clone of `client`, and repeats the call once if the node hasn't processed it.
 pub async fn retry_unprocessed<C, T, F>(client: &C, call: impl Fn(C) -> F) -> Result<T, Status>
 where
     C: Clone,
     F: Future<Output = Result<T, Status>>,
 {
-    for _ in 0..MAX_RETRIES {
-        let result = call(client.clone()).await;
-        if !result.as_ref().is_err_and(is_unprocessed) {
-            return result;
-        }
+    let result = call(client.clone()).await;
+    if result.as_ref().is_err_and(is_unprocessed) {
+        return call(client.clone()).await;
     }
-    call(client.clone()).await
+    result
 }
 
 /// True if a call was never sent, or was sent after the node's graceful GOAWAY.

@@ -142,10 +142,11 @@ async fn a_caller_reconnects_for_a_new_peer_and_keeps_its_stream_and_its_evictio
             |mut client: Client| async move { client.report_cache_state(tokio_stream::once(update("a", 100))).await };
         let evict = |mut client: Client| async move { client.publish_event(eviction("a")).await };
         let look_up = |mut client: Client| async move { client.lookup_route(lookup("a")).await };
-        retry_unprocessed(&client, store).await.unwrap();
-        retry_unprocessed(&client, evict).await.unwrap();
-        let answer = retry_unprocessed(&client, look_up).await.unwrap();
-        assert_ne!(answer.get_ref().reason_code, "PREFIX_MATCH");
+        assert!(retry_unprocessed(&client, store).await.unwrap().into_inner().accepted);
+        assert!(retry_unprocessed(&client, evict).await.unwrap().into_inner().accepted);
+        let answer = retry_unprocessed(&client, look_up).await.unwrap().into_inner();
+        assert_ne!(answer.reason_code, "TIMEOUT");
+        assert_ne!(answer.reason_code, "PREFIX_MATCH");
         server.metric("prefixd_grpc_connections").await >= Some(2.0)
     })
     .await;

@@ -1,10 +1,13 @@
-//! Transparent retry of a call that a GOAWAY has left unprocessed. The stubs of the gRPC project do this by themselves.
-//! tonic doesn't, so docs/index/contract.md tells its users to retry.
+//! Retry of a call that a GOAWAY has left unprocessed. The official gRPC libraries implement it as a *transparent
+//! retry* (gRFC A6). tonic doesn't, so docs/index/contract.md tells users of plain tonic to retry.
 
 use std::error::Error;
 use tonic::Status;
 
-/// Makes a call with a clone of `client`, and repeats the call once if the node hasn't processed it.
+/// Makes a call with a clone of `client`, and repeats the call once if the node didn't process it.
+///
+/// # Errors
+/// The error of the last attempt.
 pub async fn retry_unprocessed<C, T, F>(client: &C, call: impl Fn(C) -> F) -> Result<T, Status>
 where
     C: Clone,

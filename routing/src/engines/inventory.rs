@@ -53,9 +53,29 @@ pub(crate) struct Inventory {
 /// The replicas of an endpoint that only gateways have named, and when they last did.
 type NamedEndpoint = (Vec<Arc<Replica>>, Instant);
 
+/// A summary of a tenant's registrations. It changes with each registration, because each has a new epoch.
+#[derive(Copy, Clone, Default, PartialEq, Eq)]
+pub(super) struct RegistrationsVersion {
+    pub(super) count: usize,
+    epoch_sum: u64,
+}
+
+impl RegistrationsVersion {
+    pub(super) fn read(view: &View, tenant: &str) -> Self {
+        let mut version = Self::default();
+        view.for_each_engine(tenant, |record, _| {
+            version.count += 1;
+            version.epoch_sum = version.epoch_sum.wrapping_add(record.epoch);
+        });
+        version
+    }
+}
+
 /// The pools of a tenant at one point in time.
 #[derive(Default)]
 pub(crate) struct Pools {
+    /// The registrations from which the pools were built.
+    pub(super) registrations: RegistrationsVersion,
     /// All registered replicas with an allowed address.
     pub(crate) registered: Vec<Arc<Replica>>,
     /// Members of the operator's pools.
@@ -231,6 +251,8 @@ impl Inventory {
     /// Builds the pools from the settings, the registrations and the overrides. The replicas in `finishing` stay known
     /// even if they are in no pool.
     pub(super) fn build_pools(&self, index: &IndexView, mut finishing: Vec<Arc<Replica>>) -> Pools {
+        // The view is live, so a version that is read later could include an engine that the pools lack.
+        let registrations = RegistrationsVersion::read(&index.view, &self.tenant);
         let all_overrides = index.view.engine_overrides();
         let overrides: Vec<_> = all_overrides.rows.iter().filter(|row| *row.tenant == *self.tenant).collect();
         let configured = self.configured.load_full();
@@ -270,6 +292,7 @@ impl Inventory {
         by_key.sort_by_key(|(_, replica)| replica.reports == Reports::Current);
         let by_key = by_key.into_iter().collect();
         Pools {
+            registrations,
             registered,
             defined,
             configured,

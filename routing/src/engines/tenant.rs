@@ -3,7 +3,7 @@
 use crate::ReadIndex;
 use crate::engines::client_keys::ClientKeys;
 use crate::engines::config::{DEFAULT_POOL, EngineConfig};
-use crate::engines::inventory::{Inventory, Pools};
+use crate::engines::inventory::{Inventory, Pools, RegistrationsVersion};
 use crate::engines::large_pool::LARGE;
 use crate::engines::models::Models;
 use crate::engines::pool::Replica;
@@ -194,6 +194,27 @@ impl Tenant {
         self.refresh();
         *refreshed_at = Some(Instant::now());
         self.pools.load_full()
+    }
+
+    /// Refreshes the pools if the registrations have changed, so that a request finds an engine that has just
+    /// registered. Large pools keep their refresh interval.
+    pub(super) fn apply_registrations(&self) {
+        if !self.needs_early_refresh() {
+            return;
+        }
+        let mut refreshed_at = self.refreshed_at.lock();
+        // The previous holder of the lock may have refreshed the pools.
+        if self.needs_early_refresh() {
+            self.refresh();
+            *refreshed_at = Some(Instant::now());
+        }
+    }
+
+    /// True if the pools are small, and were built from other registrations than the index has now.
+    fn needs_early_refresh(&self) -> bool {
+        let pools = self.pools.load();
+        let is_small = pools.len() <= LARGE && pools.registrations.count <= LARGE;
+        is_small && pools.registrations != RegistrationsVersion::read(&(self.index)().view, &self.name)
     }
 
     /// Builds the pools, and forgets what is known of replicas that are in none.

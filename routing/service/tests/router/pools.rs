@@ -146,6 +146,23 @@ async fn a_request_stays_in_its_pool_and_with_its_model() {
 }
 
 #[tokio::test]
+async fn an_engine_is_chosen_as_soon_as_its_registration_is_acknowledged() {
+    let server = start(&[], &[]).await;
+    let engines = ["m"; 10].map(start_engine);
+    for (number, new) in engines.iter().enumerate() {
+        let endpoint = new.address.to_string();
+        let only_new = [("x-prefixd-endpoints", &*endpoint)];
+        let before = post(&server, "/v1/route", &only_new, &prompt("m", 0)).await;
+        assert_eq!(before["endpoint"], Value::Null);
+
+        register(&server, engine(&format!("engine-{number}"), &endpoint), &[]).await;
+        let after = post(&server, "/v1/route", &only_new, &prompt("m", 0)).await;
+        assert_eq!(after["endpoint"], endpoint, "{after}");
+    }
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn an_engine_that_fails_gets_no_requests_until_it_works_again() {
     let good = start_engine("m");
     let bad = start_engine("m");

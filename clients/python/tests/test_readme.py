@@ -13,7 +13,9 @@ from tests.conftest import ROOT, Node
 
 def run_examples(page: Path, node: Node) -> dict[str, object]:
     """Runs the Python blocks of a page, compares what they print with their comments, and returns their variables."""
-    blocks = re.findall(r"^```python( no-run)?\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
+    # A node that routes connects to the registered engines, and tests stay on loopback.
+    content = page.read_text().replace("10.0.0.7:8000", "127.0.0.1:1")
+    blocks = re.findall(r"^```python( no-run)?\n(.*?)^```", content, re.DOTALL | re.MULTILINE)
     assert blocks
     names: dict[str, object] = {}
     for flag, block in blocks:

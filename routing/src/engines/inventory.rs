@@ -53,18 +53,21 @@ pub(crate) struct Inventory {
 /// The replicas of an endpoint that only gateways have named, and when they last did.
 type NamedEndpoint = (Vec<Arc<Replica>>, Instant);
 
-/// A summary of a tenant's registrations. It changes with each registration, because each has a new epoch.
+/// A summary of a tenant's registrations. It changes with each registration, because each has a new epoch, and when
+/// an engine becomes active or inactive.
 #[derive(Copy, Clone, Default, PartialEq, Eq)]
 pub(super) struct RegistrationsVersion {
     pub(super) count: usize,
+    active_count: usize,
     epoch_sum: u64,
 }
 
 impl RegistrationsVersion {
     pub(super) fn read(view: &View, tenant: &str) -> Self {
         let mut version = Self::default();
-        view.for_each_engine(tenant, |record, _| {
+        view.for_each_engine(tenant, |record, state| {
             version.count += 1;
+            version.active_count += usize::from(state.status == EngineStatus::Active);
             version.epoch_sum = version.epoch_sum.wrapping_add(record.epoch);
         });
         version

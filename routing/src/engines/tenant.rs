@@ -1,5 +1,8 @@
 //! The routing state of one tenant and its engines. No state is shared between tenants.
 
+#[cfg(test)]
+mod tests;
+
 use crate::ReadIndex;
 use crate::engines::client_keys::ClientKeys;
 use crate::engines::config::{DEFAULT_POOL, EngineConfig};
@@ -22,11 +25,14 @@ use prefixd_net::http_client::HttpClient;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use tower::retry::budget::{Budget, TpsBudget};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Minimum interval between refreshes of the pools. It grows with the number of replicas, to limit the CPU time.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 const REFRESH_INTERVAL_PER_REPLICA: Duration = Duration::from_micros(250);
+/// Limit of the additional refreshes that registrations cause. They run on threads that all tenants share.
+const MAX_EARLY_REFRESHES_PER_SECOND: u32 = 10;
 
 /// Engines of a tenant.
 pub(crate) struct Tenant {
@@ -52,6 +58,7 @@ pub(crate) struct Tenant {
     config: Arc<EngineConfig>,
     pools: ArcSwap<Pools>,
     refreshed_at: Mutex<Option<Instant>>,
+    early_refreshes: TpsBudget,
 }
 
 /// Model and replica id.
@@ -77,6 +84,7 @@ impl Tenant {
             config,
             pools: ArcSwap::default(),
             refreshed_at: Mutex::default(),
+            early_refreshes: TpsBudget::new(Duration::from_secs(1), MAX_EARLY_REFRESHES_PER_SECOND, 0.0),
         };
         tenant.pools();
         tenant
@@ -197,9 +205,9 @@ impl Tenant {
     }
 
     /// Refreshes the pools if the registrations have changed, so that a request finds an engine that has just
-    /// registered. Large pools keep their refresh interval.
+    /// registered. Large pools, and changes beyond [`MAX_EARLY_REFRESHES_PER_SECOND`], wait for the regular refresh.
     pub(super) fn apply_registrations(&self) {
-        if !self.needs_early_refresh() {
+        if !self.needs_early_refresh() || !self.early_refreshes.withdraw() {
             return;
         }
         let mut refreshed_at = self.refreshed_at.lock();

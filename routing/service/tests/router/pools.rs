@@ -148,7 +148,7 @@ async fn a_request_stays_in_its_pool_and_with_its_model() {
 #[tokio::test]
 async fn an_engine_is_chosen_as_soon_as_its_registration_is_acknowledged() {
     let server = start(&[], &[]).await;
-    let engines = ["m"; 10].map(start_engine);
+    let engines = ["m"; 5].map(start_engine);
     for (number, new) in engines.iter().enumerate() {
         let endpoint = new.address.to_string();
         let only_new = [("x-prefixd-endpoints", &*endpoint)];

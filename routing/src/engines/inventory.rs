@@ -77,8 +77,8 @@ impl RegistrationsVersion {
 /// The pools of a tenant at one point in time.
 #[derive(Default)]
 pub(crate) struct Pools {
-    /// The registrations from which the pools were built.
-    pub(super) registrations: RegistrationsVersion,
+    /// Version of the registrations from which the pools were built.
+    pub(super) registrations_version: RegistrationsVersion,
     /// All registered replicas with an allowed address.
     pub(crate) registered: Vec<Arc<Replica>>,
     /// Members of the operator's pools.
@@ -254,8 +254,8 @@ impl Inventory {
     /// Builds the pools from the settings, the registrations and the overrides. The replicas in `finishing` stay known
     /// even if they are in no pool.
     pub(super) fn build_pools(&self, index: &IndexView, mut finishing: Vec<Arc<Replica>>) -> Pools {
-        // The view is live, so a version that is read later could include an engine that the pools lack.
-        let registrations = RegistrationsVersion::read(&index.view, &self.tenant);
+        // The view isn't a snapshot. Reading the version first ensures that it covers no engine that the pools lack.
+        let registrations_version = RegistrationsVersion::read(&index.view, &self.tenant);
         let all_overrides = index.view.engine_overrides();
         let overrides: Vec<_> = all_overrides.rows.iter().filter(|row| *row.tenant == *self.tenant).collect();
         let configured = self.configured.load_full();
@@ -295,7 +295,7 @@ impl Inventory {
         by_key.sort_by_key(|(_, replica)| replica.reports == Reports::Current);
         let by_key = by_key.into_iter().collect();
         Pools {
-            registrations,
+            registrations_version,
             registered,
             defined,
             configured,

@@ -194,7 +194,7 @@ impl PoolRegistry {
             has_engines.then(|| self.watched(name))
         })?;
         *tenant.used_at.lock() = Some(Instant::now());
-        tenant.apply_registrations();
+        tenant.refresh_early();
         Some(tenant)
     }
 

@@ -31,7 +31,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 /// Minimum interval between refreshes of the pools. It grows with the number of replicas, to limit the CPU time.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 const REFRESH_INTERVAL_PER_REPLICA: Duration = Duration::from_micros(250);
-/// Limit of the additional refreshes that registrations cause. They run on threads that all tenants share.
+/// Rate limit of [`Tenant::refresh_early`] for each tenant, because a refresh runs on a thread that all tenants share.
 const MAX_EARLY_REFRESHES_PER_SECOND: u32 = 10;
 
 /// Engines of a tenant.
@@ -58,7 +58,8 @@ pub(crate) struct Tenant {
     config: Arc<EngineConfig>,
     pools: ArcSwap<Pools>,
     refreshed_at: Mutex<Option<Instant>>,
-    early_refreshes: TpsBudget,
+    /// Rate limit of [`Tenant::refresh_early`]. Nothing is deposited, so only the budget's fixed rate applies.
+    early_refresh_budget: TpsBudget,
 }
 
 /// Model and replica id.
@@ -84,7 +85,7 @@ impl Tenant {
             config,
             pools: ArcSwap::default(),
             refreshed_at: Mutex::default(),
-            early_refreshes: TpsBudget::new(Duration::from_secs(1), MAX_EARLY_REFRESHES_PER_SECOND, 0.0),
+            early_refresh_budget: TpsBudget::new(Duration::from_secs(1), MAX_EARLY_REFRESHES_PER_SECOND, 0.0),
         };
         tenant.pools();
         tenant
@@ -107,8 +108,7 @@ impl Tenant {
             let replicas = u32::try_from(self.pools.load().len()).unwrap_or(u32::MAX);
             let interval = REFRESH_INTERVAL.max(REFRESH_INTERVAL_PER_REPLICA * replicas) * intervals;
             if refreshed_at.is_none_or(|at| at.elapsed() >= interval) {
-                self.refresh();
-                *refreshed_at = Some(Instant::now());
+                self.refresh(&mut refreshed_at);
             }
         }
         self.pools.load_full()
@@ -198,35 +198,36 @@ impl Tenant {
 
     /// Pools that reflect all log entries that this node has applied.
     pub(crate) fn fresh_pools(&self) -> Arc<Pools> {
-        let mut refreshed_at = self.refreshed_at.lock();
-        self.refresh();
-        *refreshed_at = Some(Instant::now());
+        self.refresh(&mut self.refreshed_at.lock());
         self.pools.load_full()
     }
 
     /// Refreshes the pools if the registrations have changed, so that a request finds an engine that has just
     /// registered. Large pools, and changes beyond [`MAX_EARLY_REFRESHES_PER_SECOND`], wait for the regular refresh.
-    pub(super) fn apply_registrations(&self) {
-        if !self.needs_early_refresh() || !self.early_refreshes.withdraw() {
+    pub(super) fn refresh_early(&self) {
+        if !self.needs_early_refresh() || !self.early_refresh_budget.withdraw() {
             return;
         }
         let mut refreshed_at = self.refreshed_at.lock();
         // The previous holder of the lock may have refreshed the pools.
         if self.needs_early_refresh() {
-            self.refresh();
-            *refreshed_at = Some(Instant::now());
+            self.refresh(&mut refreshed_at);
         }
     }
 
     /// True if the pools are small, and were built from other registrations than the index has now.
     fn needs_early_refresh(&self) -> bool {
         let pools = self.pools.load();
-        let is_small = pools.len() <= LARGE && pools.registrations.count <= LARGE;
-        is_small && pools.registrations != RegistrationsVersion::read(&(self.index)().view, &self.name)
+        // A registration without a usable address is in no pool, but each check and each refresh reads it.
+        if pools.len() > LARGE || pools.registrations_version.count > LARGE {
+            return false;
+        }
+        pools.registrations_version != RegistrationsVersion::read(&(self.index)().view, &self.name)
     }
 
-    /// Builds the pools, and forgets what is known of replicas that are in none.
-    fn refresh(&self) {
+    /// Builds the pools, and forgets what is known of replicas that are in none. The caller holds the lock of
+    /// `refreshed_at`, so only one refresh runs at a time.
+    fn refresh(&self, refreshed_at: &mut Option<Instant>) {
         let pools = Arc::new(self.inventory.build_pools(&(self.index)(), self.finishing_replicas()));
         self.inventory.retain(&pools.known);
         let mut ids: HashSet<(&str, &str)> = HashSet::new();
@@ -237,6 +238,7 @@ impl Tenant {
         drop(ids);
         self.update_ledger(&pools);
         self.pools.store(pools);
+        *refreshed_at = Some(Instant::now());
     }
 
     /// The replicas of draining engines that have requests in flight.

@@ -74,11 +74,11 @@ async fn the_first_report_of_a_restarted_engine_causes_an_early_refresh() {
     report(&mut index, "engine", first_epoch, true);
 
     let second_epoch = register(&mut index, "engine", 1);
-    tenant.apply_registrations();
+    tenant.refresh_early();
     assert_ne!(tenant.pools().registered[0].reports, Reports::Current);
 
     report(&mut index, "engine", second_epoch, false);
-    tenant.apply_registrations();
+    tenant.refresh_early();
     assert_eq!(tenant.pools().registered[0].reports, Reports::Current);
 }
 
@@ -88,12 +88,12 @@ async fn registrations_cause_a_limited_number_of_early_refreshes() {
     let tenant = tenant_of(&index);
     for port in 1..=50 {
         register(&mut index, &format!("engine-{port}"), port);
-        tenant.apply_registrations();
+        tenant.refresh_early();
     }
     assert_eq!(tenant.pools().len(), MAX_EARLY_REFRESHES_PER_SECOND as usize);
 
-    // Unlike `Tenant::pools`, reading the field causes no regular refresh.
     tokio::time::advance(Duration::from_secs(2)).await;
-    tenant.apply_registrations();
+    tenant.refresh_early();
+    // Unlike `Tenant::pools`, reading the field causes no regular refresh.
     assert_eq!(tenant.pools.load().len(), 50);
 }

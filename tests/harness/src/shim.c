@@ -7,6 +7,9 @@
  * PREFIXD_SHIM_FSYNC=ignored leaves the journal as it is: an fsync that reports success and does nothing. =ignored:NAME does so
  * for files of that name only.
  *
+ * Crashes: PREFIXD_SHIM_CRASH names a file, whose length counts down the changes of directories that enter the journal. At zero
+ * the next change ends the process with SIGKILL.
+ *
  * Failed syncs: PREFIXD_SHIM_FSYNC_ERROR=NAME:SWITCH. While the file SWITCH exists, the next sync of a file called NAME removes
  * it and fails with EIO. The journal is left as it is, so that the writes can be dropped, as Linux drops them.
  *
@@ -30,6 +33,7 @@
 #include <limits.h>
 #include <pthread.h>
 #include <sched.h>
+#include <signal.h>
 #include <stdatomic.h>
 #include <stdarg.h>
 #include <stdint.h>
@@ -237,6 +241,15 @@ static void journal_range(int fd, const struct stat *stat, uint64_t offset, uint
     free(before);
 }
 
+static void count_down_to_crash(void) {
+    REAL(int, truncate, (const char *, off_t));
+    const char *counter = getenv("PREFIXD_SHIM_CRASH");
+    struct stat stat_;
+    if (!counter || stat(counter, &stat_) != 0) return;
+    if (stat_.st_size == 0) raise(SIGKILL);
+    if (real_truncate(counter, stat_.st_size - 1) != 0) fail("counting down to a crash", counter);
+}
+
 /* Records a change of a directory as one line of its journal: CHANGE/NAME/OLD NAME/KEPT FILE. The change is C (file created),
  * M (directory created), D (directory removed), R (renamed) or U (file removed). */
 static void journal_entry(const char *path, char change, const char *old_name, const char *kept) {
@@ -250,6 +263,7 @@ static void journal_entry(const char *path, char change, const char *old_name, c
     snprintf(name, sizeof name, "d-%llu", (unsigned long long)stat_.st_ino);
     struct iovec part = {line, (size_t)n};
     append(name, &part, 1);
+    count_down_to_crash();
 }
 
 /* Keeps a file that is about to be removed or replaced, as a hard link in the journal directory. */

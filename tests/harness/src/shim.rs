@@ -102,6 +102,30 @@ impl FsyncStall {
     }
 }
 
+/// Kills a node at a chosen change of its data directory. Requires [`UnsyncedWrites`], which observes the changes.
+pub struct CrashPoint(PathBuf);
+
+impl CrashPoint {
+    /// Takes effect at the node's next start.
+    pub fn install(node: &mut Node) -> Self {
+        let counter = node.data_dir.with_extension("crash");
+        preload(node, "PREFIXD_SHIM_CRASH", &counter);
+        Self(counter)
+    }
+
+    /// Lets the node create, rename or remove this many files and directories. The next change kills the node.
+    pub fn arm(&self, changes: u64) {
+        // The node must not see the counter before it has its length.
+        let temporary = self.0.with_added_extension("tmp");
+        File::create(&temporary).unwrap().set_len(changes).unwrap();
+        fs::rename(temporary, &self.0).unwrap();
+    }
+
+    pub fn disarm(&self) {
+        remove_file(&self.0);
+    }
+}
+
 /// Records the writes of a node that are not synced yet, so that a power loss can take them.
 pub struct UnsyncedWrites {
     data_dir: PathBuf,
@@ -217,9 +241,7 @@ impl UnsyncedWrites {
             let path = dir.join(name);
             match change {
                 "C" => remove_file(&path),
-                "M" => {
-                    let _missing = fs::remove_dir_all(&path);
-                }
+                "M" => self.discard_dir(&path),
                 "D" => {
                     let _exists = fs::create_dir(&path);
                 }
@@ -234,6 +256,14 @@ impl UnsyncedWrites {
             }
         }
         lines.len() - keep
+    }
+
+    /// Moves a directory into the journal, if it exists. After a removal, a restored directory could get its inode, and
+    /// with the inode its journal.
+    fn discard_dir(&self, path: &Path) {
+        if let Ok(metadata) = fs::metadata(path) {
+            fs::rename(path, self.journal.join(format!("m-{}", metadata.ino()))).unwrap();
+        }
     }
 
     fn restore(&self, kept_file: &str, path: &Path) {

@@ -71,13 +71,14 @@ async fn start_corrupt_node(cluster: &mut Cluster, i: usize, corruption: &str) -
     cluster.wait_status(i, corruption, |status| status.ready).await;
     let log = cluster.nodes[i].log();
     // The storage libraries may panic on such a file, if the node turns that into an error.
-    let is_handled = log.contains("panicked over it") || log.contains("set aside");
+    let is_set_aside = log.contains("set an invalid snapshot aside");
+    let is_handled = log.contains("panicked over it") || is_set_aside;
     assert!(!log.contains("panicked at") || is_handled, "{corruption}:\n{log}");
     File::options().write(true).open(cluster.nodes[i].log_path()).unwrap().set_len(0).unwrap();
     if fs::remove_dir_all(cluster.nodes[i].data_dir.join("damaged-1")).is_ok() {
         return "rejoined with an empty disk";
     }
-    if log.contains("set aside") { "snapshot set aside" } else { "repaired or unaffected" }
+    if is_set_aside { "snapshot set aside" } else { "repaired or unaffected" }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -139,7 +140,9 @@ async fn rejoins_when_all_its_snapshots_are_corrupt() {
         let before = cluster.wait_status(target, "the next purge", |s| s.purged_index > first).await;
         traffic.node_down(target);
         cluster.nodes[target].kill();
-        assert_eq!(corrupt_all_snapshots(&cluster.nodes[target].data_dir), 2);
+        let snapshots = corrupt_all_snapshots(&cluster.nodes[target].data_dir);
+        // A third snapshot exists between the completion of the newest one and the deletion of the oldest one.
+        assert!(matches!(snapshots, 2 | 3), "{snapshots} snapshots");
         let started = Instant::now();
         cluster.nodes[target].start();
         let after = cluster.wait_rejoined(target, before.node_id).await;

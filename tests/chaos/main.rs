@@ -36,6 +36,7 @@ mod quorum_recovery;
 mod random_faults;
 mod reload;
 mod repairs;
+mod snapshot_crashes;
 mod staleness;
 mod start_on_full_disk;
 mod subscribed_engines;

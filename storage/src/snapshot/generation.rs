@@ -2,9 +2,9 @@
 
 use parking_lot::Mutex;
 use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use crate::atomic_file::{parent, sync_dir};
 use crate::snapshot::error::{Damage, SnapshotError};
@@ -20,18 +20,13 @@ pub struct Generation {
     /// Database, open while it has readers.
     db: Mutex<Weak<SledDb>>,
     pub(super) readers: Arc<Users>,
-    delete_on_drop: AtomicBool,
+    /// Path that the directory gets for its deletion. Set once the store no longer keeps the generation.
+    obsolete_path: OnceLock<PathBuf>,
 }
 
 impl Generation {
     pub(super) fn new(path: PathBuf, stored: StoredManifest) -> Generation {
-        Generation {
-            path,
-            stored,
-            db: Mutex::default(),
-            readers: Arc::default(),
-            delete_on_drop: AtomicBool::new(false),
-        }
+        Generation { path, stored, db: Mutex::default(), readers: Arc::default(), obsolete_path: OnceLock::new() }
     }
 
     /// Returns the manifest.
@@ -97,18 +92,27 @@ impl Generation {
         self.stored.clean_and_verify_files(&self.path)
     }
 
-    /// Deletes the directory when the last reference is dropped.
-    pub(super) fn delete_on_drop(&self) {
-        self.delete_on_drop.store(true, Ordering::Release);
+    /// Renames the directory to `obsolete_path` and deletes it, when the last reference is dropped.
+    pub(super) fn delete_on_drop(&self, obsolete_path: PathBuf) {
+        self.obsolete_path.get_or_init(|| obsolete_path);
+    }
+
+    /// Deletes the directory. The rename comes first, because a partly deleted generation would count as damaged after
+    /// a crash.
+    fn delete(&self, obsolete_path: &Path) -> io::Result<()> {
+        if fs::rename(&self.path, obsolete_path).is_err() {
+            // A full disk may refuse the rename, and the deletion frees space.
+            return fs::remove_dir_all(&self.path);
+        }
+        sync_dir(parent(obsolete_path))?;
+        fs::remove_dir_all(obsolete_path)
     }
 }
 
 impl Drop for Generation {
     fn drop(&mut self) {
-        if !self.delete_on_drop.load(Ordering::Acquire) {
-            return;
-        }
-        if let Err(error) = fs::remove_dir_all(&self.path).and_then(|()| sync_dir(parent(&self.path))) {
+        let Some(obsolete_path) = self.obsolete_path.get() else { return };
+        if let Err(error) = self.delete(obsolete_path) {
             let path = self.path.display();
             tracing::warn!(%path, %error, "could not delete an old snapshot; the next start will");
         }

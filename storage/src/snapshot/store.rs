@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `gen-N` | a generation |
 //! | `tmp-N` | an unfinished generation; deleted at open |
+//! | `old-N` | an obsolete generation that is being deleted; deleted at open |
 //! | `bad-N` | a damaged generation; the two latest are kept for inspection |
 
 use parking_lot::Mutex;
@@ -25,6 +26,7 @@ const KEPT_GENERATIONS: usize = 2;
 const KEPT_DAMAGED: usize = 2;
 const GENERATION_PREFIX: &str = "gen-";
 const TEMPORARY_PREFIX: &str = "tmp-";
+const OBSOLETE_PREFIX: &str = "old-";
 const DAMAGED_PREFIX: &str = "bad-";
 
 /// Snapshots of a node. Clones share them.
@@ -63,16 +65,18 @@ pub struct SetAsideGeneration {
 }
 
 impl SnapshotStore {
-    /// Opens the store in `dir`, which is created if it doesn't exist. Deletes unfinished generations, and sets damaged
-    /// ones aside until the latest one is intact or none is left.
+    /// Opens the store in `dir`, which is created if it doesn't exist. Deletes unfinished and obsolete generations, and
+    /// sets damaged ones aside until the latest one is intact or none is left.
     ///
     /// # Errors
     /// The directory can't be created, read or cleaned up.
     pub fn open(dir: &Path) -> Result<(SnapshotStore, Vec<SetAsideGeneration>), SnapshotError> {
         fs::create_dir_all(dir).map_err(SnapshotError::io(dir))?;
-        for NumberedDir { number, path } in list_numbered(dir, TEMPORARY_PREFIX)? {
-            tracing::info!(number, "deleting an unfinished snapshot");
-            fs::remove_dir_all(&path).map_err(SnapshotError::io(&path))?;
+        for prefix in [TEMPORARY_PREFIX, OBSOLETE_PREFIX] {
+            for NumberedDir { path, .. } in list_numbered(dir, prefix)? {
+                tracing::info!(path = %path.display(), "deleting an incomplete snapshot");
+                fs::remove_dir_all(&path).map_err(SnapshotError::io(&path))?;
+            }
         }
         let (mut generations, mut set_aside) = Generations::recover(dir)?;
         set_aside.extend(generations.set_aside_until_intact(dir)?);
@@ -246,7 +250,8 @@ impl Generations {
     fn prune(&mut self, kept: usize) -> Vec<NumberedGeneration> {
         let pruned = self.latest_first.split_off(kept.min(self.latest_first.len()));
         for old in &pruned {
-            old.generation.delete_on_drop();
+            let obsolete_path = old.generation.path().with_file_name(numbered_name(OBSOLETE_PREFIX, old.number));
+            old.generation.delete_on_drop(obsolete_path);
         }
         pruned
     }

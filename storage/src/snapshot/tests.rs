@@ -120,10 +120,23 @@ fn deletes_unfinished_snapshots() {
     assert!(store.latest().is_none());
     store.warm_up().unwrap();
     assert!(names(dir.path()).is_empty() && store.latest().is_none());
-    // One that a crash has left is deleted at the next start.
+    // Those that a crash has left are deleted at the next start.
+    fs::create_dir_all(dir.path().join("old-00000000000000000001/sled")).unwrap();
     fs::create_dir_all(dir.path().join("tmp-00000000000000000009/sled")).unwrap();
     open(dir.path());
     assert!(names(dir.path()).is_empty());
+}
+
+#[test]
+fn deletes_an_obsolete_generation_that_cannot_be_renamed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open(dir.path());
+    let obsolete = take(&store, 1, &[]).path().to_owned();
+    // A rename can't replace a directory that has content.
+    fs::create_dir_all(dir.path().join("old-00000000000000000001/sled")).unwrap();
+    take(&store, 2, &[]);
+    take(&store, 3, &[]);
+    assert!(!obsolete.exists());
 }
 
 #[test]

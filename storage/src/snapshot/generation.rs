@@ -98,14 +98,14 @@ impl Generation {
     }
 
     /// Deletes the directory. The rename comes first, because a partly deleted generation would count as damaged after
-    /// a crash.
+    /// a crash. A full disk may refuse the rename or its sync, and needs the deletion all the more.
     fn delete(&self, obsolete_path: &Path) -> io::Result<()> {
         if fs::rename(&self.path, obsolete_path).is_err() {
-            // A full disk may refuse the rename, and the deletion frees space.
             return fs::remove_dir_all(&self.path);
         }
-        sync_dir(parent(obsolete_path))?;
-        fs::remove_dir_all(obsolete_path)
+        let synced = sync_dir(parent(obsolete_path));
+        fs::remove_dir_all(obsolete_path)?;
+        synced
     }
 }
 

@@ -70,15 +70,14 @@ async fn start_corrupt_node(cluster: &mut Cluster, i: usize, corruption: &str) -
     cluster.nodes[i].start();
     cluster.wait_status(i, corruption, |status| status.ready).await;
     let log = cluster.nodes[i].log();
-    // The storage libraries may panic on such a file, if the node turns that into an error.
-    let is_set_aside = log.contains("set an invalid snapshot aside");
-    let is_handled = log.contains("panicked over it") || is_set_aside;
+    // redb may panic on such a file, if the node turns that into an error.
+    let is_handled = log.contains("panicked over it");
     assert!(!log.contains("panicked at") || is_handled, "{corruption}:\n{log}");
     File::options().write(true).open(cluster.nodes[i].log_path()).unwrap().set_len(0).unwrap();
     if fs::remove_dir_all(cluster.nodes[i].data_dir.join("damaged-1")).is_ok() {
         return "rejoined with an empty disk";
     }
-    if is_set_aside { "snapshot set aside" } else { "repaired or unaffected" }
+    if log.contains("set an invalid snapshot aside") { "snapshot set aside" } else { "repaired or unaffected" }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

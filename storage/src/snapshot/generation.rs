@@ -98,14 +98,15 @@ impl Generation {
     }
 
     /// Deletes the directory. The rename comes first, because a partly deleted generation would count as damaged after
-    /// a crash. A full disk may refuse the rename or its sync, and needs the deletion all the more.
+    /// a crash. If the rename or its sync fails, as on a full disk, the deletion still happens and frees space.
     fn delete(&self, obsolete_path: &Path) -> io::Result<()> {
         if fs::rename(&self.path, obsolete_path).is_err() {
             return fs::remove_dir_all(&self.path);
         }
-        let synced = sync_dir(parent(obsolete_path));
-        fs::remove_dir_all(obsolete_path)?;
-        synced
+        if let Err(error) = sync_dir(parent(obsolete_path)) {
+            tracing::warn!(path = %obsolete_path.display(), %error, "could not sync the rename of an old snapshot");
+        }
+        fs::remove_dir_all(obsolete_path)
     }
 }
 

@@ -241,6 +241,7 @@ static void journal_range(int fd, const struct stat *stat, uint64_t offset, uint
     free(before);
 }
 
+/* Shortens the file PREFIXD_SHIM_CRASH by one byte, or kills the process if the file is empty. */
 static void count_down_to_crash(void) {
     REAL(int, truncate, (const char *, off_t));
     const char *counter = getenv("PREFIXD_SHIM_CRASH");

@@ -258,8 +258,8 @@ impl UnsyncedWrites {
         lines.len() - keep
     }
 
-    /// Moves a directory into the journal, if it exists. After a removal, a restored directory could get its inode, and
-    /// with the inode its journal.
+    /// Moves a directory into the journal, if it exists, which keeps its inode in use. The journal identifies
+    /// directories by inode, so a directory that reused the inode would inherit the recorded changes.
     fn discard_dir(&self, path: &Path) {
         if let Ok(metadata) = fs::metadata(path) {
             fs::rename(path, self.journal.join(format!("m-{}", metadata.ino()))).unwrap();

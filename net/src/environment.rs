@@ -27,8 +27,11 @@ pub trait Simulation: Send + Sync {
     /// Time since the Unix epoch.
     fn unix_time(&self) -> Duration;
 
-    /// Sends a request of this crate's HTTP clients, and waits for the head of the response.
-    fn send<'a>(&'a self, server: &'a BaseUrl, request: Request) -> BoxFuture<'a, Result<Response, HttpError>>;
+    /// Sends a request of this crate's HTTP clients, and waits for the head of the response. By default, no
+    /// server answers.
+    fn send<'a>(&'a self, _server: &'a BaseUrl, _request: Request) -> BoxFuture<'a, Result<Response, HttpError>> {
+        Box::pin(std::future::pending())
+    }
 }
 
 /// Begins a simulation on this thread, or ends it with `None`.

@@ -18,13 +18,13 @@ const TIME_MASK: u128 = ((1 << TIME_BITS) - 1) << RANDOM_BITS;
 const LINEAGE_MASK: u128 = !(TIME_MASK | RANDOM_MASK);
 
 /// Returns the id for the first cluster of a new lineage. It is never 0.
-pub(crate) fn generate(rng: &mut impl Rng) -> u128 {
+pub(crate) fn generate(rng: &mut dyn Rng) -> u128 {
     let id = rng.random_range(1..=u128::MAX) & !TIME_MASK;
     id.max(1)
 }
 
 /// Returns the id for a cluster that is recovered from the cluster `old` when the wall clock shows `wall_us`.
-pub(crate) fn generate_recovered(old: u128, wall_us: u64, rng: &mut impl Rng) -> u128 {
+pub(crate) fn generate_recovered(old: u128, wall_us: u64, rng: &mut dyn Rng) -> u128 {
     let time_ms = u128::from(wall_us / 1_000).max(recovery_time_ms(old) + 1);
     let time = (time_ms << RANDOM_BITS).min(TIME_MASK);
     (old & LINEAGE_MASK) | time | rng.random_range(0..=RANDOM_MASK)

@@ -15,6 +15,7 @@
 //! - `state`: the thread that owns the index, snapshots, and cluster time
 //! - `transport`: channels to peers
 //! - `entry_codec`: the encoding of log entries
+//! - `environment`: tasks, threads, the network and the disk, which the simulation replaces
 
 mod cluster_id;
 mod config;
@@ -24,6 +25,7 @@ mod disk;
 mod disk_space;
 mod election;
 mod entry_codec;
+mod environment;
 pub mod finding_codes;
 mod health;
 mod member;

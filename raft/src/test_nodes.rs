@@ -105,3 +105,8 @@ pub(crate) async fn three(timing: Timing) -> Vec<(Node, TempDir)> {
     }
     nodes
 }
+
+/// Runs a future with a paused clock.
+pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(future)
+}

@@ -2,9 +2,10 @@
 //!
 //! No type of openraft is ever serialized, because they change between its releases.
 
+use crate::environment::RaftRuntime;
 use crate::member::Member;
+use openraft::RaftMetrics;
 use openraft::vote::RaftLeaderId;
-use openraft::{RaftMetrics, RaftTypeConfig};
 use prefixd_proto::node as wire;
 use prefixd_storage::{LogPos, Vote};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,40 +21,10 @@ openraft::declare_raft_types!(
         NodeId = u64,
         Node = MemberNode,
         LeaderId = LeaderId,
-        AsyncRuntime = openraft::impls::TokioRuntime,
+        AsyncRuntime = RaftRuntime,
 );
 
 type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>;
-type MembershipEdit = openraft::ChangeMembers<u64, MemberNode>;
-
-/// Any openraft configuration with these types. Code that is generic over it runs in production and in the simulation.
-pub(crate) trait RaftTypes:
-    RaftTypeConfig<
-        D = Proposal,
-        R = Reply,
-        NodeId = u64,
-        Node = MemberNode,
-        Term = u64,
-        LeaderId = LeaderId,
-        Membership = Membership,
-        MembershipEdit = MembershipEdit,
-    >
-{
-}
-
-impl<C> RaftTypes for C where
-    C: RaftTypeConfig<
-            D = Proposal,
-            R = Reply,
-            NodeId = u64,
-            Node = MemberNode,
-            Term = u64,
-            LeaderId = LeaderId,
-            Membership = Membership,
-            MembershipEdit = MembershipEdit,
-        >
-{
-}
 
 pub(crate) type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 pub(crate) type RaftVote = openraft::type_config::alias::VoteOf<TypeConfig>;
@@ -171,7 +142,7 @@ pub(crate) fn members_of(membership: &Membership) -> Vec<Member> {
 }
 
 /// All members of the effective membership, learners included, sorted by name.
-pub(crate) fn current_members<C: RaftTypes>(metrics: &RaftMetrics<C>) -> Vec<Member> {
+pub(crate) fn current_members(metrics: &RaftMetrics<TypeConfig>) -> Vec<Member> {
     members_of(metrics.membership_config.membership())
 }
 

@@ -104,7 +104,7 @@ impl RaftInstance {
     }
 }
 
-/// Returns openraft's configuration, which the simulation uses too.
+/// Returns openraft's configuration.
 pub(crate) fn config(timing: &Timing) -> openraft::Config {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     openraft::Config {

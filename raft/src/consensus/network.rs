@@ -113,6 +113,7 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         let chunks = file.chunks(head, self.network.snapshots.clone());
         let transfer = self.call(timeout, "snapshot", client.install_snapshot(chunks));
         let answer = tokio::select! {
+            biased;
             answer = transfer => answer?,
             closed = cancel => return Err(closed.into()),
         };

@@ -3,6 +3,7 @@
 //! Errors become text here, because openraft's [`AnyError`] stores only messages.
 
 use crate::entry_codec;
+use crate::environment::Channel;
 use crate::transport::channels::{Dialer, Purpose, describe_error};
 use crate::transport::disk_history::DiskHistory;
 use crate::transport::limits::transfer_time;
@@ -21,7 +22,6 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 /// How serious the failure of a call is, in ascending order.

@@ -4,14 +4,14 @@
 //! which log entries are applied. The index retains a *pre-image*, the old value, of each index entry that changes
 //! meanwhile.
 
-use crate::runtime::blocking;
+use crate::environment::{blocking, blocking_write};
 use crate::state::apply_thread::{AppliedState, ApplyHandle, SliceError, SnapshotPoint};
 use crate::state::snapshot_codec::{self, SnapshotFile};
-use crate::types::{Entry, LogId, Reply, StoredMembership, TypeConfig, log_id};
+use crate::types::{Entry, LogId, StoredMembership, TypeConfig, log_id};
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
-use openraft::{OptionalSend, RaftSnapshotBuilder, RaftTypeConfig};
+use openraft::{OptionalSend, RaftSnapshotBuilder};
 use prefixd_net::failures::Failures;
 use prefixd_storage::SnapshotStore;
 use std::io;
@@ -39,32 +39,11 @@ pub(crate) struct StateMachine {
     pub(crate) failures: Failures,
 }
 
-/// Applies committed entries in batches, and answers the callers that wait for them.
-pub(crate) async fn apply<C, Strm>(state: &ApplyHandle, mut entries: Strm) -> io::Result<()>
-where
-    C: RaftTypeConfig<R = Reply, Entry = Entry>,
-    Strm: Stream<Item = Result<EntryResponder<C>, io::Error>> + Unpin + OptionalSend,
-{
-    let mut batch = Vec::new();
-    let mut responders = Vec::new();
-    while let Some((entry, responder)) = entries.try_next().await? {
-        batch.push(entry);
-        responders.push(responder);
-        if batch.len() == LOG_ENTRIES_PER_BATCH {
-            apply_batch(state, &mut batch, &mut responders).await?;
-        }
-    }
-    if !batch.is_empty() {
-        apply_batch(state, &mut batch, &mut responders).await?;
-    }
-    Ok(())
-}
-
 /// Applies `entries`, and sends each reply to the responder at the same position. Drains both lists.
-async fn apply_batch<C: RaftTypeConfig<R = Reply>>(
+async fn apply_batch(
     state: &ApplyHandle,
     entries: &mut Vec<Entry>,
-    responders: &mut Vec<Option<ApplyResponder<C>>>,
+    responders: &mut Vec<Option<ApplyResponder<TypeConfig>>>,
 ) -> io::Result<()> {
     let replies = state.apply(std::mem::take(entries)).await?;
     for (responder, reply) in responders.drain(..).zip(replies) {
@@ -85,11 +64,23 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok((summary.applied.map(log_id), membership))
     }
 
-    async fn apply<Strm>(&mut self, entries: Strm) -> Result<(), io::Error>
+    async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        apply(&self.state, entries).await
+        let mut batch = Vec::new();
+        let mut responders = Vec::new();
+        while let Some((entry, responder)) = entries.try_next().await? {
+            batch.push(entry);
+            responders.push(responder);
+            if batch.len() == LOG_ENTRIES_PER_BATCH {
+                apply_batch(&self.state, &mut batch, &mut responders).await?;
+            }
+        }
+        if !batch.is_empty() {
+            apply_batch(&self.state, &mut batch, &mut responders).await?;
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
@@ -166,6 +157,7 @@ impl StateMachine {
     async fn pause(&self, duration: Duration) -> io::Result<()> {
         let mut stopped = self.state.instance_stopped.clone();
         tokio::select! {
+            biased;
             Ok(_) = stopped.wait_for(|stopped| *stopped) => Err(stopped_error()),
             () = tokio::time::sleep(duration) => Ok(()),
         }
@@ -192,7 +184,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             };
             let machine = self.machine.clone();
             let point_for_task = point.clone();
-            let attempt = blocking(move || machine.try_write_snapshot(&point_for_task)).await;
+            let attempt = blocking_write(move || machine.try_write_snapshot(&point_for_task)).await;
             self.machine.state.end_snapshot(&point).await;
             self.machine.check_running()?;
             match attempt {

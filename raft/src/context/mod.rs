@@ -12,8 +12,8 @@ use crate::context::fatal_error::FatalError;
 use crate::context::staleness::Staleness;
 use crate::context::untrusted_disk::UntrustedDisk;
 use crate::disk_space::DiskSpace;
+use crate::election::ElectionState;
 use crate::election::probe::DiskLatency;
-use crate::election::task::ElectionState;
 use crate::member::Member;
 use crate::state::apply_thread::ApplyHandle;
 use crate::transport::channels::Dialer;
@@ -24,6 +24,7 @@ use crate::types::{TypeConfig, current_members};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use parking_lot::Mutex;
+use prefixd_net::environment::random;
 use prefixd_net::failures::Failures;
 use prefixd_proto::node::PeerStatusResponse;
 use std::collections::BTreeMap;
@@ -106,7 +107,7 @@ impl Context {
             dialer,
             disk_history: Arc::default(),
             // In messages, 0 can't be told from an unset field.
-            start_id: rand::random_range(1..=u64::MAX),
+            start_id: random::<u64>().max(1),
             state,
             raft: RaftInstance::default(),
             election: ElectionState::default(),

@@ -154,7 +154,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn staleness_includes_the_call_the_age_of_its_answer_and_unapplied_entries() {
         let config = crate::test_nodes::config(Path::new("unused"));
-        let (state, _thread) = ApplyHandle::prepare(AppliedState::empty(7), &config.limits, Box::new(|| 0));
+        let state = ApplyHandle::start(AppliedState::empty(7), &config.limits, |_| {}).unwrap();
         let (disk_space, fatal_error) = (Arc::new(DiskSpace::new()), Arc::default());
         let context =
             Context::new(ContextParts { config, advertise_addr: "n0:1".into(), state, disk_space, fatal_error });

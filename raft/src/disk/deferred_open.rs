@@ -4,7 +4,9 @@
 use crate::disk::error::ReopenError;
 use crate::disk::storage::Storage;
 use crate::disk_space::{DiskSpace, LogFailures};
+use crate::environment;
 use crate::retry::Backoff;
+use prefixd_net::environment::random;
 use prefixd_storage::{
     DataDirError, DirProblem, FailureKind, FileLog, Identity, LogError, LogOptions, LogPos, LogRecord, LogState,
     LogStats, LogStore, OnDurable, StorageFailure, Vote,
@@ -20,7 +22,7 @@ use std::sync::atomic::Ordering;
 /// Unless the disk is already marked as failed, an error is recorded as a full disk, so that the log is opened later.
 pub(crate) fn log_or_placeholder(log: Result<FileLog, impl Error>, disk_space: &DiskSpace) -> Arc<dyn LogStore> {
     let detail = match log {
-        Ok(log) => return Arc::new(log),
+        Ok(log) => return environment::log_store(log),
         Err(error) => error.to_string(),
     };
     if !disk_space.has_failed() {
@@ -51,14 +53,14 @@ pub(crate) async fn open(storage: &Storage, backoff: &mut Backoff) -> Result<(),
             }
             Err(error) => return Err(error),
         }
-        tokio::time::sleep(backoff.pause(rand::random())).await;
+        tokio::time::sleep(backoff.pause(random())).await;
     };
     let purged = log.state().purged.map_or(0, |pos| pos.index);
     let applied = context.state.published.applied_index();
     if purged > applied {
         return Err(ReopenError::SnapshotTooOld { purged, applied });
     }
-    storage.log.replace(storage.log.current().with_store(Arc::new(log)));
+    storage.log.replace(storage.log.current().with_store(environment::log_store(log)));
     context.disk_space.record_reopened(failure_count);
     context.waiting.send_replace(Some("starting".into()));
     storage.log_opened.set();
@@ -69,7 +71,7 @@ pub(crate) async fn open(storage: &Storage, backoff: &mut Backoff) -> Result<(),
 async fn try_open(storage: &Storage) -> Result<FileLog, ReopenError> {
     let dir = storage.context.config.data_dir.clone();
     let options = storage.log_options();
-    let (identity, log) = tokio::task::spawn_blocking(move || record_start_and_open(&dir, options)).await??;
+    let (identity, log) = environment::spawn_blocking(move || record_start_and_open(&dir, options)).await??;
     storage.incarnation.store(identity.incarnation, Ordering::Relaxed);
     Ok(log)
 }

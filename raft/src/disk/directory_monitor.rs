@@ -3,6 +3,7 @@
 
 use crate::context::fatal_error::FatalError;
 use crate::disk::storage::Storage;
+use crate::environment;
 use crate::finding_codes as codes;
 use crate::runtime::Ticker;
 use prefixd_proto::finding::{Finding, Severity};
@@ -68,6 +69,6 @@ pub(crate) async fn run(storage: Arc<Storage>) {
 
 /// Runs a blocking check. A check that panics says nothing about the directory, so it is logged and yields `None`.
 async fn run_check<T: Send + 'static>(check: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    let result = tokio::task::spawn_blocking(check).await;
+    let result = environment::spawn_blocking(check).await;
     result.inspect_err(|error| tracing::debug!(%error, "could not check the data directory")).ok()
 }

@@ -7,8 +7,10 @@ use crate::context::fatal_error::FatalError;
 use crate::disk::deferred_open;
 use crate::disk::error::ReopenError;
 use crate::disk::storage::Storage;
+use crate::environment;
 use crate::retry::Backoff;
 use crate::transport::peer_identity::PeerIdentity;
+use prefixd_net::environment::random;
 use prefixd_storage::{DataDirError, FileLog, LogError, LogOptions, LogPos, LogRecord, LogStore};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -36,7 +38,7 @@ async fn keep_reopening(storage: &Storage) -> ReopenError {
     loop {
         storage.context.disk_space.wait_for_disk_full().await;
         if reopened_at.is_some_and(|at| at.elapsed() < STABLE_AFTER) {
-            tokio::time::sleep(backoff.pause(rand::random())).await;
+            tokio::time::sleep(backoff.pause(random())).await;
         } else {
             backoff.reset();
         }
@@ -73,7 +75,7 @@ async fn reopen(storage: &Storage, backoff: &mut Backoff) -> Result<(), ReopenEr
             }
             Err(error) => return Err(error),
         }
-        tokio::time::sleep(backoff.pause(rand::random())).await;
+        tokio::time::sleep(backoff.pause(random())).await;
     }
 }
 
@@ -106,10 +108,10 @@ async fn open_replacement(storage: &Storage) -> Result<RaftLog, ReopenError> {
     let failed_log = storage.log.current();
     let applied = storage.context.state.published.summary().applied;
     let snapshot = storage.snapshot_pos();
-    let task = tokio::task::spawn_blocking(move || {
+    let task = environment::spawn_blocking(move || {
         let unconfirmed = failed_log.store().pending_records();
         let store = open_store(dir, options, unconfirmed, applied, snapshot)?;
-        Ok(failed_log.with_store(Arc::new(store)))
+        Ok(failed_log.with_store(environment::log_store(store)))
     });
     task.await?
 }
@@ -135,7 +137,7 @@ fn open_store(
 /// Entries may be applied that this disk never stored, because a quorum of others had them. They are appended again
 /// from memory, so that the log is never behind the applied index. If the log ends before the snapshot, it is purged
 /// up to the snapshot first, because the failed store has lost that purge.
-pub(crate) fn align_log_to_state(
+fn align_log_to_state(
     store: &impl LogStore,
     unconfirmed: Vec<LogRecord>,
     applied: LogPos,

@@ -9,6 +9,7 @@ use crate::membership::files::IdentityFiles;
 use crate::state::apply_thread::AppliedState;
 use crate::state::snapshot_codec::log_set_aside;
 use crate::state::snapshot_load::{LoadedSnapshot, load_snapshot};
+use prefixd_net::environment::random;
 use prefixd_storage::{
     CodecError, DataDir, FileLog, Identity, IdentityError, PeerDisks, SnapshotStore, check_owner, identity_path,
     peer_disks_path, snapshots_path,
@@ -112,9 +113,9 @@ fn open_and_check(config: &NodeConfig, callbacks: &LogCallbacks) -> Result<DataD
 fn new_identity(config: &NodeConfig) -> Identity {
     Identity {
         cluster_id: None,
-        node_id: rand::random_range(1..=u64::MAX),
+        node_id: random::<u64>().max(1),
         incarnation: 0,
-        store_uuid: rand::random(),
+        store_uuid: random(),
         node_name: config.node_name.clone(),
     }
 }

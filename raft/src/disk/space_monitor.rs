@@ -2,7 +2,8 @@
 
 use crate::disk::storage::Storage;
 use crate::disk_space::default_reserve;
-use crate::runtime::{Ticker, blocking};
+use crate::environment::{self, blocking};
+use crate::runtime::Ticker;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +30,7 @@ pub(crate) async fn update(storage: &Storage) -> io::Result<()> {
         return Ok(());
     }
     let path = data_dir.clone();
-    let free_bytes = blocking(move || prefixd_storage::disk_free_bytes(&path)).await?;
+    let free_bytes = blocking(move || environment::disk_free_bytes(&path)).await?;
     let snapshot_bytes = storage.snapshots.latest().map_or(0, |generation| generation.disk_bytes());
     let index_bytes = context.state.published.view.load().status().bytes;
     let reserve_bytes =

@@ -5,6 +5,7 @@ use crate::config::NodeConfig;
 use crate::disk::error::{OpenDiskError, OpenDiskErrorKind};
 use crate::disk::log_callbacks::LogCallbacks;
 use crate::disk::open::{OpenedDisk, open_disk, without_disk};
+use crate::environment;
 use prefixd_storage::{DataDirError, PeerDisks, move_damaged_files, peer_disks_path, stored_bytes};
 use std::path::Path;
 use std::time::Duration;
@@ -49,7 +50,7 @@ async fn run_blocking<T: Send + 'static>(
     timeout: Duration,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, OpenDiskError> {
-    match tokio::time::timeout(timeout, tokio::task::spawn_blocking(work)).await {
+    match tokio::time::timeout(timeout, environment::spawn_blocking(work)).await {
         Ok(result) => Ok(result?),
         Err(_) => Err(OpenDiskError::Stalled(timeout)),
     }

@@ -20,5 +20,29 @@
 //! of an election. A leader whose disk stalls transfers its leadership.
 
 pub(crate) mod probe;
-mod rules;
-pub(crate) mod task;
+pub(crate) mod rules;
+
+use parking_lot::Mutex;
+use rules::Leaderless;
+use tokio::sync::Notify;
+
+/// The state that the task of the elections shares with the node port.
+#[derive(Default)]
+pub(crate) struct ElectionState {
+    /// Set while this node has lost its leader.
+    pub(crate) leaderless: Mutex<Option<Leaderless>>,
+    /// Notified by [`Self::report_broken_connection`].
+    pub(crate) connection_broken: Notify,
+}
+
+impl ElectionState {
+    /// True if this node has lost its leader. It then votes although the leader's lease hasn't expired.
+    pub(crate) fn is_leaderless(&self) -> bool {
+        self.leaderless.lock().is_some()
+    }
+
+    /// Makes the task probe the leader at once.
+    pub(crate) fn report_broken_connection(&self) {
+        self.connection_broken.notify_one();
+    }
+}

@@ -41,22 +41,22 @@ type Answers = BTreeMap<u64, ProbeAnswer>;
 
 /// The state of this node at one moment.
 #[derive(Clone, Debug)]
-pub(super) struct Observation {
-    pub(super) id: u64,
-    pub(super) vote: Vote,
-    pub(super) leader: Option<u64>,
+pub(crate) struct Observation {
+    pub(crate) id: u64,
+    pub(crate) vote: Vote,
+    pub(crate) leader: Option<u64>,
     /// One set of voters, or two during a membership change.
-    pub(super) voter_sets: Vec<BTreeSet<u64>>,
-    pub(super) last_log_pos: Option<LogPos>,
+    pub(crate) voter_sets: Vec<BTreeSet<u64>>,
+    pub(crate) last_log_pos: Option<LogPos>,
     /// Age of the last message from the leader, or on the leader, of the last acknowledgment by a quorum.
-    pub(super) contact_age: Option<Duration>,
-    pub(super) disk: DiskLatency,
+    pub(crate) contact_age: Option<Duration>,
+    pub(crate) disk: DiskLatency,
     /// False if the disk is low on space. The node then votes, but doesn't stand for election.
-    pub(super) may_lead: bool,
+    pub(crate) may_lead: bool,
 }
 
 impl Observation {
-    pub(super) fn is_leader(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.leader == Some(self.id)
     }
 
@@ -95,16 +95,16 @@ impl Observation {
 
 /// What a voter without a leader tells the others.
 #[derive(Copy, Clone, Debug)]
-pub(super) struct Leaderless {
+pub(crate) struct Leaderless {
     /// Only used in the warning for operators.
-    pub(super) reason: &'static str,
-    pub(super) is_candidate: bool,
-    pub(super) successor: Option<u64>,
+    pub(crate) reason: &'static str,
+    pub(crate) is_candidate: bool,
+    pub(crate) successor: Option<u64>,
 }
 
 /// The event that causes a step.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(super) enum Wakeup {
+pub(crate) enum Wakeup {
     /// The pause has ended, or a probe has finished.
     Routine,
     /// A connection from the leader has broken.
@@ -113,22 +113,22 @@ pub(super) enum Wakeup {
 
 /// A command for openraft.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub(crate) enum Action {
     Elect,
     TransferTo(u64),
 }
 
 /// The result of a step.
 #[derive(Debug, Default)]
-pub(super) struct Plan {
-    pub(super) leaderless: Option<Leaderless>,
-    pub(super) action: Option<Action>,
+pub(crate) struct Plan {
+    pub(crate) leaderless: Option<Leaderless>,
+    pub(crate) action: Option<Action>,
     /// False while openraft's timer must not start an election.
-    pub(super) is_raft_timer_enabled: bool,
+    pub(crate) is_raft_timer_enabled: bool,
     /// Nodes to probe now.
-    pub(super) probes: Vec<u64>,
+    pub(crate) probes: Vec<u64>,
     /// Longest time until the next step: a heartbeat interval, unless [`Plan::wake_within`] has shortened it.
-    pub(super) pause: Duration,
+    pub(crate) pause: Duration,
 }
 
 impl Plan {
@@ -160,7 +160,7 @@ struct TimedAnswer {
 }
 
 /// The election state of one node.
-pub(super) struct Rules {
+pub(crate) struct Rules {
     timing: Timing,
     last_step: Instant,
     last_pause: Duration,
@@ -189,7 +189,7 @@ struct Timers {
 }
 
 impl Rules {
-    pub(super) fn new(timing: Timing, now: Instant) -> Self {
+    pub(crate) fn new(timing: Timing, now: Instant) -> Self {
         Self {
             timing,
             last_step: now,
@@ -203,7 +203,7 @@ impl Rules {
     }
 
     /// Records the outcome of a probe that a [`Plan`] has asked for.
-    pub(super) fn record_probe(&mut self, id: u64, result: ProbeResult, now: Instant) {
+    pub(crate) fn record_probe(&mut self, id: u64, result: ProbeResult, now: Instant) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
         peer.is_probing = false;
         // A probe from before the current vote says nothing about the current leader.
@@ -219,7 +219,7 @@ impl Rules {
     }
 
     /// Advances the timers, and decides what to do. `random` is between 0 and 1.
-    pub(super) fn step(&mut self, own: &Observation, now: Instant, wakeup: Wakeup, random: f64) -> Plan {
+    pub(crate) fn step(&mut self, own: &Observation, now: Instant, wakeup: Wakeup, random: f64) -> Plan {
         let elapsed = self.advance_timers(own, now, random);
         let is_raft_timer_enabled = own.may_lead && !self.should_delay_raft_timer(own, now);
         let mut plan = Plan { is_raft_timer_enabled, pause: self.timing.heartbeat, ..Plan::default() };

@@ -2,6 +2,7 @@
 
 use crate::config::Peer;
 use crate::consensus::instance::{Raft, RunningRaft};
+use crate::environment;
 use crate::member::Member;
 use crate::membership::change_refusal::Refusal;
 use crate::membership::change_rules::{
@@ -14,10 +15,9 @@ use crate::membership::peer_calls::peer_answer_from_wire;
 use crate::membership::peers::AskError;
 use crate::membership::raft_metrics::{is_changing, is_newly_elected, reachable_ids};
 use crate::membership::state::MembershipState;
-use crate::types::{MemberNode, RaftTypes, TypeConfig, current_members};
+use crate::types::{MemberNode, TypeConfig, current_members};
 use futures::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::storage::RaftStateMachine;
 use openraft::{ChangeMembers, RaftMetrics, ServerState};
 use prefixd_proto::node as wire;
 use std::collections::{BTreeMap, BTreeSet};
@@ -212,7 +212,7 @@ impl MembershipState {
         one_at_a_time: OwnedMutexGuard<()>,
     ) -> Result<ChangeDone, ChangeError> {
         let limit = self.context.config.timing.propose_timeout;
-        let task = tokio::spawn(async move {
+        let task = environment::spawn(async move {
             let _one_at_a_time = one_at_a_time;
             let done = tokio::time::timeout(limit, execute_change(&raft, &members, &change)).await;
             done.unwrap_or(Err(CommitError::TimedOut))
@@ -257,15 +257,7 @@ fn result_after_transfer(
 }
 
 /// Commits a change to the log, and describes the result for the operator.
-pub(crate) async fn execute_change<C, M>(
-    raft: &openraft::Raft<C, M>,
-    members: &[Member],
-    change: &Change,
-) -> Result<String, CommitError>
-where
-    C: RaftTypes,
-    M: RaftStateMachine<C>,
-{
+async fn execute_change(raft: &Raft, members: &[Member], change: &Change) -> Result<String, CommitError> {
     let voters = members.iter().filter(|member| member.voter).count();
     match change {
         Change::AddLearner(Member { node_id, name, addr, .. }) => {

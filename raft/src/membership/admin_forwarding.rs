@@ -1,6 +1,7 @@
 //! Accepts an operator's membership change on any node. The change is forwarded to the leader, and retried while
 //! leadership moves, until it has a result or the caller's timeout expires.
 
+use crate::environment::Channel;
 use crate::membership::admin_changes::{ChangeDone, ChangeError, ChangeRequest};
 use crate::membership::member_list::list_members;
 use crate::membership::no_leader::no_leader_message;
@@ -13,7 +14,6 @@ use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::call_failure::{CallFailure, ServerPort};
 use std::time::Duration;
 use tokio::time::Instant;
-use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 /// A change takes two proposals, and may first wait for another change.

@@ -12,10 +12,9 @@ use crate::membership::bootstrap_state::{BootstrapState, ChangeOutcome, Disk, Di
 use crate::membership::peers::{AskError, JoinAnswer, PeerAnswer, PeerState, Peers, PromiseAnswer};
 use crate::membership::promise::Promise;
 use crate::retry::Backoff;
-use futures::future::{Either, join_all, select};
-use rand::{CryptoRng, RngExt};
+use futures::future::join_all;
+use prefixd_net::environment::{random, with_rng};
 use std::future::Future;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -77,7 +76,7 @@ enum Step {
 
 impl<P: Peers, D: Disk> Bootstrapper<P, D> {
     /// Waits until the disk belongs to a cluster. Returns at once if it already does. This method is cancel safe.
-    pub async fn bootstrap(&self, rng: &mut impl CryptoRng) -> Result<Bootstrapped, BootstrapError> {
+    pub async fn bootstrap(&self) -> Result<Bootstrapped, BootstrapError> {
         let mut backoff = BACKOFF;
         let mut disk_watch = self.state.watch();
         let mut immediate_rounds = 0;
@@ -89,7 +88,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
             }
             let answers =
                 if seen.cluster_id.is_some() { Answers::new() } else { self.ask_all(&self.other_nodes()).await };
-            let fresh_cluster_id = crate::cluster_id::generate(rng);
+            let fresh_cluster_id = with_rng(crate::cluster_id::generate);
             let action = decide(&self.identity, &seen, &answers, fresh_cluster_id);
             match self.act(&seen, action).await? {
                 Step::Done(bootstrapped) => {
@@ -102,9 +101,8 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
                 }
                 Step::Changed | Step::Idle => {
                     immediate_rounds = 0;
-                    let pause = pin!(self.net.sleep(backoff.pause(rng.random())));
-                    let disk_change = pin!(disk_watch.changed());
-                    let has_disk_changed = matches!(select(disk_change, pause).await, Either::Left(_));
+                    let pause = backoff.pause(random());
+                    let has_disk_changed = tokio::time::timeout(pause, disk_watch.changed()).await.is_ok();
                     if has_disk_changed {
                         backoff.reset();
                     }
@@ -231,12 +229,9 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
         join_all(requests).await.into_iter().collect()
     }
 
-    /// Limits the time of a call by the clock of `net`, which the simulation replaces.
+    /// Limits the time of a call.
     pub(super) async fn with_timeout<T>(&self, call: impl Future<Output = Result<T, AskError>>) -> Result<T, AskError> {
-        match select(pin!(call), pin!(self.net.sleep(self.call_timeout))).await {
-            Either::Left((answer, _)) => answer,
-            Either::Right(_) => Err(AskError::TimedOut),
-        }
+        tokio::time::timeout(self.call_timeout, call).await.unwrap_or(Err(AskError::TimedOut))
     }
 
     /// Shows the leader's refusal in the node's readiness, and returns it as an error.

@@ -10,11 +10,10 @@ use crate::membership::commit::{self, CommitError};
 use crate::membership::promise::Promise;
 use crate::membership::raft_metrics::is_changing;
 use crate::membership::state::MembershipState;
-use crate::types::{MemberNode, RaftTypes, current_members};
+use crate::types::{MemberNode, TypeConfig, current_members};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::error::{Fatal, InitializeError, RaftError};
-use openraft::storage::RaftStateMachine;
 use std::collections::BTreeMap;
 
 impl MembershipState {
@@ -47,23 +46,16 @@ impl MembershipState {
 
 /// Raft couldn't be initialized.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum InitialMembersError<C: RaftTypes> {
+pub(crate) enum InitialMembersError {
     #[error("Raft did not accept the initial members: {0}")]
-    NotAccepted(#[source] Box<RaftError<C, InitializeError<C>>>),
+    NotAccepted(#[source] Box<RaftError<TypeConfig, InitializeError<TypeConfig>>>),
     #[error("Raft did not store the initial members: {0}")]
-    NotStored(#[source] Box<Fatal<C>>),
+    NotStored(#[source] Box<Fatal<TypeConfig>>),
 }
 
 /// Initializes Raft with the members of a promise, unless that has been done. Afterwards the log is on the disk, and
 /// the promise is no longer needed.
-pub(crate) async fn initialize_raft<C, M>(
-    raft: &openraft::Raft<C, M>,
-    promise: &Promise,
-) -> Result<(), InitialMembersError<C>>
-where
-    C: RaftTypes,
-    M: RaftStateMachine<C>,
-{
+pub(crate) async fn initialize_raft(raft: &Raft, promise: &Promise) -> Result<(), InitialMembersError> {
     let node = |Member { node_id, name, addr, .. }| (node_id, MemberNode { name, addr });
     let members: BTreeMap<u64, MemberNode> = promise.as_members().into_iter().map(node).collect();
     match raft.initialize(members).await {

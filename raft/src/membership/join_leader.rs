@@ -1,9 +1,10 @@
 //! The leader's side of joining: answers join requests by the [rules](super::join_rules), and cleans up after
-//! interrupted changes. The free functions also run in the simulation.
+//! interrupted changes.
 //!
 //! Raft changes voters in two steps. In between, the membership is *joint*: it has both the old and the new voters.
 
 use crate::consensus::instance::{Raft, RunningRaft};
+use crate::environment;
 use crate::membership::change_rules::MAX_MEMBER_LAG;
 use crate::membership::commit::{self, CommitError};
 use crate::membership::join_rules::{JoinChange, JoinStep, JoinView, next_join_step, stale_learners};
@@ -11,9 +12,8 @@ use crate::membership::peer_calls::join_answer_to_wire;
 use crate::membership::peers::{JoinAnswer, JoinRequest};
 use crate::membership::raft_metrics::{is_changing, is_newly_elected, matched, reachable_ids};
 use crate::membership::state::MembershipState;
-use crate::types::{MemberNode, RaftTypes, cluster_id_from_wire, current_members, members_to_wire};
+use crate::types::{MemberNode, cluster_id_from_wire, current_members, members_to_wire};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::storage::RaftStateMachine;
 use openraft::{ChangeMembers, ServerState};
 use prefixd_proto::node as wire;
 use std::collections::BTreeSet;
@@ -98,7 +98,7 @@ impl MembershipState {
             return JoinAnswer::Busy { reason: "another membership change is in progress".into() };
         };
         let limit = self.context.config.timing.propose_timeout;
-        let task = tokio::spawn(async move {
+        let task = environment::spawn(async move {
             let changed = tokio::time::timeout(limit, execute_join_change(raft, change, request, one_at_a_time)).await;
             changed.unwrap_or(Err(CommitError::TimedOut))
         });
@@ -126,11 +126,7 @@ impl MembershipState {
 }
 
 /// Finishes a joint membership change that an earlier leader left incomplete.
-pub(crate) async fn finish_joint_change<C, M>(raft: &openraft::Raft<C, M>) -> Result<(), CommitError>
-where
-    C: RaftTypes,
-    M: RaftStateMachine<C>,
-{
+async fn finish_joint_change(raft: &Raft) -> Result<(), CommitError> {
     let metrics = raft.metrics().borrow_watched().clone();
     let effective = &metrics.membership_config;
     let is_joint = effective.membership().get_joint_config().len() > 1;
@@ -145,14 +141,7 @@ where
 }
 
 /// Removes learners that haven't answered within `max_silence`, and whose name now belongs to a newer disk.
-pub(crate) async fn remove_stale_learners<C, M>(
-    raft: &openraft::Raft<C, M>,
-    max_silence: Duration,
-) -> Result<(), CommitError>
-where
-    C: RaftTypes,
-    M: RaftStateMachine<C>,
-{
+async fn remove_stale_learners(raft: &Raft, max_silence: Duration) -> Result<(), CommitError> {
     let metrics = raft.metrics().borrow_watched().clone();
     if metrics.state != ServerState::Leader || is_changing(&metrics) {
         return Ok(());
@@ -167,16 +156,12 @@ where
 }
 
 /// Commits a change, and returns the answer for the joining node. Holds the change lock until then.
-pub(crate) async fn execute_join_change<C, M>(
-    raft: openraft::Raft<C, M>,
+async fn execute_join_change(
+    raft: Raft,
     change: JoinChange,
     joiner: JoinRequest,
     _one_at_a_time: OwnedMutexGuard<()>,
-) -> Result<JoinAnswer, CommitError>
-where
-    C: RaftTypes,
-    M: RaftStateMachine<C>,
-{
+) -> Result<JoinAnswer, CommitError> {
     match change {
         JoinChange::AddLearner { replace } => {
             if !replace.is_empty() {

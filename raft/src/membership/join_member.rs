@@ -5,7 +5,7 @@ use crate::member::Member;
 use crate::membership::bootstrap_loop::{BACKOFF, BootstrapError, Bootstrapper};
 use crate::membership::bootstrap_state::Disk;
 use crate::membership::peers::{AskError, JoinAnswer, JoinRequest, Peers};
-use rand::{Rng, RngExt};
+use prefixd_net::environment::random;
 
 /// Maximum number of redirects that one request follows.
 const MAX_REDIRECTS: usize = 3;
@@ -35,7 +35,7 @@ pub fn must_become_voter(members: &[Member], node_id: u64, is_founder: bool) -> 
 impl<P: Peers, D: Disk> Bootstrapper<P, D> {
     /// Asks the leader of `cluster_id` for a promotion until this node is a voter. Raft must be running, so that the
     /// node catches up. This method is cancel safe.
-    pub async fn become_voter(&self, cluster_id: u128, rng: &mut impl Rng) -> Result<(), BootstrapError> {
+    pub async fn become_voter(&self, cluster_id: u128) -> Result<(), BootstrapError> {
         let mut backoff = BACKOFF;
         loop {
             let request = JoinRequest { is_promotion: true, ..self.join_request(cluster_id) };
@@ -52,7 +52,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
                 Err(error) => format!("a learner; the leader is unreachable: {error}"),
             };
             self.set_waiting(&reason);
-            self.net.sleep(backoff.pause(rng.random())).await;
+            tokio::time::sleep(backoff.pause(random())).await;
         }
     }
 

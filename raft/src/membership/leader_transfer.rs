@@ -76,6 +76,7 @@ impl MembershipState {
         let limit = self.context.config.timing.propose_timeout;
         let new_leader = async {
             tokio::select! {
+                biased;
                 leader = watch_for_leader(raft, own_id, term) => leader,
                 leader = self.poll_for_leader(successor, term) => leader,
             }

@@ -1,5 +1,5 @@
-//! The calls with which a node creates or joins a cluster, and their answers. [`Peers`] is implemented for the network,
-//! the simulation and tests.
+//! The calls with which a node creates or joins a cluster, and their answers. [`Peers`] is implemented for the network
+//! and for tests.
 
 use crate::config::Peer;
 use crate::member::Member;
@@ -7,7 +7,6 @@ use crate::membership::promise::{InvalidPromise, Promise};
 use crate::transport::peer_error::PeerError;
 use crate::types::InvalidClusterId;
 use std::future::Future;
-use std::time::Duration;
 
 /// State of a disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,11 +115,6 @@ pub trait Peers: Send + Sync {
     /// Returns the nodes that should be members now, which may be more than the peer list.
     fn wanted_members(&self) -> Vec<Peer> {
         Vec::new()
-    }
-
-    /// Waits. Overridden by the simulation.
-    fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send {
-        tokio::time::sleep(duration)
     }
 }
 

@@ -1,12 +1,12 @@
 //! Membership as shown by the metrics of openraft.
 
-use crate::types::{RaftTypes, members_to_wire};
+use crate::types::{TypeConfig, members_to_wire};
 use openraft::{Instant as _, RaftMetrics};
 use prefixd_proto::node as wire;
 use std::time::Duration;
 
 /// True while the effective membership is joint or not committed.
-pub(crate) fn is_changing<C: RaftTypes>(metrics: &RaftMetrics<C>) -> bool {
+pub(crate) fn is_changing(metrics: &RaftMetrics<TypeConfig>) -> bool {
     let effective = &metrics.membership_config;
     effective.membership().get_joint_config().len() > 1
         || effective.log_id() != metrics.committed_membership_config.log_id()
@@ -14,13 +14,13 @@ pub(crate) fn is_changing<C: RaftTypes>(metrics: &RaftMetrics<C>) -> bool {
 
 /// True until the leader has applied an entry of its own term. Until then, its state may lack committed entries, such
 /// as a higher feature level.
-pub(crate) fn is_newly_elected<C: RaftTypes>(metrics: &RaftMetrics<C>) -> bool {
+pub(crate) fn is_newly_elected(metrics: &RaftMetrics<TypeConfig>) -> bool {
     metrics.last_applied.as_ref().is_none_or(|id| id.committed_leader_id().term != metrics.current_term)
 }
 
 /// The members that this node lists in its status for peers. A learner is omitted until its addition is committed,
 /// because a listed node considers itself a member, and the next leader could undo the addition.
-pub(crate) fn announced_members<C: RaftTypes>(metrics: &RaftMetrics<C>) -> Vec<wire::Member> {
+pub(crate) fn announced_members(metrics: &RaftMetrics<TypeConfig>) -> Vec<wire::Member> {
     let committed = metrics.committed_membership_config.membership();
     let mut members = members_to_wire(metrics.membership_config.membership());
     members.retain(|member| member.voter || committed.get_node(&member.node_id).is_some());
@@ -28,7 +28,7 @@ pub(crate) fn announced_members<C: RaftTypes>(metrics: &RaftMetrics<C>) -> Vec<w
 }
 
 /// Ids of this node and of the members that answered a heartbeat within `max_silence`.
-pub(crate) fn reachable_ids<C: RaftTypes>(metrics: &RaftMetrics<C>, max_silence: Duration) -> Vec<u64> {
+pub(crate) fn reachable_ids(metrics: &RaftMetrics<TypeConfig>, max_silence: Duration) -> Vec<u64> {
     let heartbeats = metrics.heartbeat.iter().flatten();
     heartbeats
         .filter(|(_, at)| at.as_ref().is_some_and(|at| at.elapsed() <= max_silence))
@@ -38,7 +38,7 @@ pub(crate) fn reachable_ids<C: RaftTypes>(metrics: &RaftMetrics<C>, max_silence:
 }
 
 /// Last log index known to be on a member's disk.
-pub(crate) fn matched<C: RaftTypes>(metrics: &RaftMetrics<C>, id: u64) -> Option<u64> {
+pub(crate) fn matched(metrics: &RaftMetrics<TypeConfig>, id: u64) -> Option<u64> {
     metrics.replication.as_ref()?.get(&id)?.as_ref().map(|pos| pos.index())
 }
 

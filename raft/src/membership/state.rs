@@ -1,6 +1,7 @@
 //! The state that the files of [`crate::membership`] share. They add their own methods to [`MembershipState`].
 
 use crate::context::Context;
+use crate::environment;
 use crate::membership::bootstrap_decision::NodeIdentity;
 use crate::membership::bootstrap_loop::Bootstrapper;
 use crate::membership::bootstrap_state::BootstrapState;
@@ -67,7 +68,7 @@ impl MembershipState {
         let promise = promise_from_wire(promise).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let identity = self.node_identity();
         let state = self.bootstrap_state.clone();
-        let answer = tokio::task::spawn_blocking(move || state.answer_promise(&identity, &promise)).await;
+        let answer = environment::spawn_blocking(move || state.answer_promise(&identity, &promise)).await;
         let answer = answer.map_err(|error| Status::internal(error.to_string()))?;
         Ok(match answer {
             PromiseAnswer::Promised => wire::PromiseResponse { promised: true, ..Default::default() },

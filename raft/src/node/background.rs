@@ -6,12 +6,11 @@ use crate::context::Context;
 use crate::context::fatal_error::FatalError;
 use crate::context::untrusted_disk::UntrustedDisk;
 use crate::disk::{directory_monitor, leader_handoff, log_recovery, space_monitor};
-use crate::election;
-use crate::election::task::Voter as _;
+use crate::environment::{self, blocking_write};
 use crate::health::audit;
 use crate::health::stall_detector::StallDetector;
-use crate::node::{Inner, compaction, index_cap, leader_tasks};
-use crate::runtime::{TICK, Ticker, blocking, panic_message};
+use crate::node::{Inner, compaction, elections, index_cap, leader_tasks};
+use crate::runtime::{TICK, Ticker, panic_message};
 use crate::transport::peer_identity::PeerIdentity;
 use crate::transport::peer_table::{POLL_INTERVAL, PeerSample};
 use crate::types::{TypeConfig, current_members};
@@ -64,7 +63,7 @@ fn until_stop(inner: &Inner, task: impl Future<Output = ()> + Send + 'static) ->
 
 /// Spawns a task without which the node can't work, so that a panic of the task is a fatal error.
 pub(super) fn spawn_essential(context: Arc<Context>, task: BoxFuture<'static, ()>) {
-    tokio::spawn(async move {
+    environment::spawn(async move {
         if let Err(panic) = AssertUnwindSafe(task).catch_unwind().await {
             context.fail(FatalError::TaskPanicked(panic_message(&*panic).to_owned()));
         }
@@ -74,14 +73,14 @@ pub(super) fn spawn_essential(context: Arc<Context>, task: BoxFuture<'static, ()
 /// Runs until Raft has stopped, because the pending writes of a stopping node may need an election.
 async fn hold_elections(inner: Arc<Inner>) {
     let context = &inner.context;
-    context.stopped.run_until_cancelled(election::task::run(inner.clone())).await;
+    context.stopped.run_until_cancelled(elections::run(inner.clone())).await;
 }
 
 async fn poll_peers(context: Arc<Context>) {
     let mut ticker = Ticker::new(POLL_INTERVAL, &context.stopping);
     while ticker.tick().await {
         // In a task of its own, so that an unreachable peer does not delay the next round.
-        tokio::spawn(poll_peers_once(context.clone()));
+        environment::spawn(poll_peers_once(context.clone()));
     }
 }
 
@@ -143,7 +142,7 @@ async fn store_disk_history(context: Arc<Context>) {
         }
         let path = peer_disks_path(&context.config.data_dir);
         let history = PeerDisks { cluster_id: me.cluster_id, disks: disks.clone() };
-        let written = blocking(move || history.write(&path).map_err(io::Error::other)).await;
+        let written = blocking_write(move || history.write(&path).map_err(io::Error::other)).await;
         storing.record(&written);
         if written.is_ok() {
             stored_disks = disks;

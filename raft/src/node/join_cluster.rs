@@ -2,6 +2,7 @@
 
 use crate::consensus::instance::{Raft, StartRaftError};
 use crate::context::fatal_error::FatalError;
+use crate::environment;
 use crate::membership::bootstrap_loop::{BootstrapError, Bootstrapped, Bootstrapper};
 use crate::membership::files::IdentityFiles;
 use crate::membership::initial_members::{InitialMembersError, initialize_raft};
@@ -10,10 +11,8 @@ use crate::membership::peer_calls::PeerCalls;
 use crate::node::Inner;
 use crate::node::start_check::{self, StartCheckError};
 use crate::transport::peer_identity::PeerIdentity;
-use crate::types::{TypeConfig, current_members};
+use crate::types::current_members;
 use openraft::async_runtime::watch::WatchReceiver;
-use rand::SeedableRng;
-use rand::rngs::StdRng;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 
@@ -27,7 +26,7 @@ enum JoinClusterError {
     #[error("Raft did not start: {0}")]
     StartRaft(#[from] StartRaftError),
     #[error(transparent)]
-    InitialMembers(#[from] InitialMembersError<TypeConfig>),
+    InitialMembers(#[from] InitialMembersError),
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
 }
@@ -36,7 +35,6 @@ enum JoinClusterError {
 pub(crate) async fn run(inner: Arc<Inner>) {
     let context = &inner.context;
     let bootstrapper = inner.membership.bootstrapper();
-    let mut rng = StdRng::from_rng(&mut rand::rng());
     // After a start on a full disk, the log opens later.
     if context.stopping.run_until_cancelled(inner.storage.log_opened.wait()).await.is_none() {
         return;
@@ -45,7 +43,7 @@ pub(crate) async fn run(inner: Arc<Inner>) {
         biased;
         () = context.stopping.cancelled() => {}
         _ = context.untrusted_disk.wait() => {}
-        Err(error) = run_as_member(&inner, &bootstrapper, &mut rng) => match error {
+        Err(error) = run_as_member(&inner, &bootstrapper) => match error {
             JoinClusterError::StartCheck(StartCheckError::Untrusted(disk)) => context.distrust_disk(disk),
             error => context.fail(FatalError::Other(error.to_string())),
         },
@@ -55,21 +53,20 @@ pub(crate) async fn run(inner: Arc<Inner>) {
 async fn run_as_member(
     inner: &Inner,
     bootstrapper: &Bootstrapper<PeerCalls, IdentityFiles>,
-    rng: &mut StdRng,
 ) -> Result<(), JoinClusterError> {
-    let bootstrapped = bootstrapper.bootstrap(rng).await?;
+    let bootstrapped = bootstrapper.bootstrap().await?;
     start_check::check_data_directory(inner, bootstrapped.cluster_id, bootstrapped.node_id).await?;
     let raft = start_raft(inner, &bootstrapped).await?;
     if let Some(initial_members) = &bootstrapped.initial_members {
         initialize_raft(&raft, initial_members).await?;
         let state = inner.membership.bootstrap_state.clone();
-        let finished = tokio::task::spawn_blocking(move || state.finish_bootstrap()).await;
+        let finished = environment::spawn_blocking(move || state.finish_bootstrap()).await;
         finished?.map_err(BootstrapError::Disk)?;
     }
     // Wait until Raft runs. Before that, its metrics have no members, and a voter would seem to have to join.
     // A background task reports it if Raft has failed.
     _ = raft.with_raft_state(|_| ()).await;
-    Ok(stay_voter(inner, bootstrapper, &bootstrapped, rng).await?)
+    Ok(stay_voter(inner, bootstrapper, &bootstrapped).await?)
 }
 
 /// Asks for a promotion whenever this node is a learner. A voter becomes a learner again if the log entry that promoted
@@ -78,7 +75,6 @@ async fn stay_voter(
     inner: &Inner,
     bootstrapper: &Bootstrapper<PeerCalls, IdentityFiles>,
     bootstrapped: &Bootstrapped,
-    rng: &mut StdRng,
 ) -> Result<(), BootstrapError> {
     let is_initial_member = bootstrapped.initial_members.is_some();
     // The local membership may be outdated, so the role that the cluster has reported is considered too.
@@ -90,7 +86,7 @@ async fn stay_voter(
             needs_promotion |= must_become_voter(&current_members(&metrics), bootstrapped.node_id, is_initial_member);
         }
         if needs_promotion {
-            match bootstrapper.become_voter(bootstrapped.cluster_id, rng).await {
+            match bootstrapper.become_voter(bootstrapped.cluster_id).await {
                 Ok(()) => needs_promotion = false,
                 // A refused node isn't ready, but keeps answering lookups.
                 Err(BootstrapError::Refused(why)) => inner.membership.mark_removed(why),
@@ -99,6 +95,7 @@ async fn stay_voter(
         }
         if !needs_promotion {
             tokio::select! {
+                biased;
                 () = inner.membership.wait_until_removed() => {}
                 () = wait_while_voter(inner, bootstrapped.node_id) => {}
             }

@@ -1,6 +1,7 @@
 //! Lists the index's entries page by page, for watchers and operators. All listings of a node share one rate limit, so
 //! their total cost doesn't grow with their number.
 
+use crate::environment;
 use crate::node::Node;
 use prefixd_index::{EntryFilter, ListedEntry, Listing, ListingPage};
 use prefixd_proto::admin as wire;
@@ -37,7 +38,7 @@ impl Node {
     /// Starts a listing for an operator. It runs in a task, because a stalled connection stops polling its stream.
     pub(crate) fn stream_entries(&self, filter: EntryFilter) -> EntryStream {
         let (sender, entries) = mpsc::channel(MAX_QUEUED_ENTRIES);
-        tokio::spawn(send_entries(self.clone(), Listing::new(filter), sender));
+        environment::spawn(send_entries(self.clone(), Listing::new(filter), sender));
         ReceiverStream::new(entries)
     }
 }

@@ -7,6 +7,7 @@
 //! | a request with a streamed response | [`Node::call`] | a *call handler* |
 //! | a request for a node's recent traffic | [`Node::activity_of`] | the *activity handler* |
 
+use crate::environment::Channel;
 use crate::node::{Inner, Messages, Node};
 use crate::transport::channels::Purpose;
 use crate::transport::peer_error::PeerError;
@@ -17,7 +18,6 @@ use futures::stream::{self, BoxStream, Stream, StreamExt};
 use prefixd_proto::node::node_client::NodeClient;
 use prefixd_proto::node::{Frame, PeerHeader};
 use std::collections::BTreeMap;
-use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 /// The members of a cluster, as seen from one of them.

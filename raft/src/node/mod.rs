@@ -11,6 +11,7 @@ mod apply_backlog;
 pub(crate) mod background;
 mod block_sizes;
 mod compaction;
+pub(crate) mod elections;
 pub(crate) mod index_cap;
 mod join_cluster;
 mod leader_tasks;
@@ -25,7 +26,6 @@ pub(crate) mod silent_engines;
 pub(crate) mod start;
 pub(crate) mod start_check;
 pub(crate) mod stop;
-mod voter;
 
 use crate::config::Peer;
 use crate::consensus::instance::RunningRaft;

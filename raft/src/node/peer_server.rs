@@ -3,9 +3,9 @@
 //! levels are compatible.
 
 use crate::consensus::instance::{Raft, RunningRaft};
-use crate::election::task::{VoteKind, answer_probe, answer_vote};
 use crate::entry_codec;
 use crate::node::apply_backlog::ApplyBacklog;
+use crate::node::elections::{VoteKind, answer_probe, answer_vote};
 use crate::node::{Inner, live_channel};
 use crate::runtime::micros;
 use crate::state::snapshot_codec;
@@ -254,7 +254,7 @@ impl Node for NodeService {
             wire::VoteRequest { leadership_transfer: true, .. } => VoteKind::Transfer,
             _ => VoteKind::Vote,
         };
-        let answer = answer_vote(&*self.node, &raft, raft_request, kind).await.map_err(raft_ended)?;
+        let answer = answer_vote(&self.node, &raft, raft_request, kind).await.map_err(raft_ended)?;
         Ok(Response::new(wire::VoteResponse {
             vote: Some(vote_to_wire(&answer.vote)),
             granted: answer.vote_granted,
@@ -328,7 +328,7 @@ impl Node for NodeService {
 
     async fn probe(&self, request: Request<wire::ProbeRequest>) -> Result<Response<wire::ProbeResponse>, Status> {
         let raft = self.admit(request.get_ref().header.as_ref())?;
-        let mut response = answer_probe(&*self.node, &raft).to_wire();
+        let mut response = answer_probe(&self.node, &raft).to_wire();
         response.progress = Some(self.node.context.progress());
         Ok(Response::new(response))
     }

@@ -4,6 +4,7 @@
 //! The assessment is repeated after the stop. Of two nodes that are recovered at the same time, at least one then finds
 //! that the other doesn't answer, and gives up.
 
+use crate::environment;
 use crate::node::Node;
 use crate::recovery::assessment::{DiskPosition, PeerLiveness, RecoveryAssessment, assess};
 use crate::recovery::recover::{LostVotersError, RecoverError, Recovered, SurvivingDisk, ask_members};
@@ -42,7 +43,7 @@ pub enum NodeRecoveryError {
 
 impl Node {
     /// Checks that the quorum is lost, and requests the recovery if the operator has confirmed it.
-    pub(super) async fn request_recovery(&self, request: RecoverRequest) -> Result<RecoverResponse, NodeRecoveryError> {
+    pub(crate) async fn request_recovery(&self, request: RecoverRequest) -> Result<RecoverResponse, NodeRecoveryError> {
         let context = &self.inner.context;
         let Some(metrics) = context.metrics() else {
             return Err(NodeRecoveryError::NoRaft { reason: context.no_raft_reason() });
@@ -85,11 +86,11 @@ impl Node {
         let config = &self.inner.context.config;
         self.inner.context.state.make_room_for_index().await;
         let data_dir = config.data_dir.clone();
-        let disk = tokio::task::spawn_blocking(move || SurvivingDisk::open(&data_dir)).await??;
+        let disk = environment::spawn_blocking(move || SurvivingDisk::open(&data_dir)).await??;
         let tls = config.tls.as_ref().map(|tls| Arc::clone(&tls.client));
         let liveness = disk.ask_members(&config.peers, lost_voters, tls).await?;
         require_lost_quorum(disk.assess(&liveness))?;
-        Ok(tokio::task::spawn_blocking(move || disk.recover()).await??)
+        Ok(environment::spawn_blocking(move || disk.recover()).await??)
     }
 }
 

@@ -11,6 +11,7 @@ use crate::disk::log_callbacks::LogCallbacks;
 use crate::disk::open::{OpenedDisk, open_unless_damaged};
 use crate::disk::storage::{Gauge, Latch, Storage};
 use crate::disk::{space_monitor, standalone};
+use crate::environment;
 use crate::health::state::Health;
 use crate::membership::state::MembershipState;
 use crate::node::{Inner, Node, admin_server, background, join_cluster, peer_server};
@@ -21,13 +22,14 @@ use crate::transport::limits::{BULK_STALL_TIMEOUT, KEEPALIVE_TIMEOUT, limit_stal
 use crate::write::path::WritePath;
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
+use prefixd_net::environment::random;
 use prefixd_net::listener::AcceptPeriod;
 use prefixd_net::tls::{self, ConnectionLimiter};
 use prefixd_storage::{PeerDisks, peer_disks_path};
 use socket2::SockRef;
 use std::collections::BTreeSet;
 use std::io;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -71,20 +73,27 @@ impl Node {
     #[inline(never)]
     pub fn start(config: NodeConfig, listener: TcpListener) -> BoxFuture<'static, Result<Node, StartError>> {
         // Without the box, every crate that starts a node would compile openraft's generic code again.
-        Box::pin(Self::open_and_start(config, listener))
+        Box::pin(async move {
+            let bound_addr = listener.local_addr().map_err(StartError::Port)?;
+            Self::open_and_start(config, bound_addr, |node| serve(node, listener)).await
+        })
     }
 
-    async fn open_and_start(config: NodeConfig, listener: TcpListener) -> Result<Node, StartError> {
+    /// Starts a node whose port has the address `bound_addr`. `serve` must serve that port.
+    pub(crate) async fn open_and_start(
+        config: NodeConfig,
+        bound_addr: SocketAddr,
+        serve: impl FnOnce(&Node) -> Result<(), StartError>,
+    ) -> Result<Node, StartError> {
         check_peers(&config)?;
-        let hash_seed = rand::random();
+        let hash_seed = random();
         let callbacks = LogCallbacks::new();
         let opened = open_data_dir(&config, &callbacks, hash_seed).await?;
-        let bound_addr = listener.local_addr().map_err(StartError::Port)?;
         let inner = assemble(config, opened, bound_addr.to_string(), hash_seed, callbacks)?;
         let node = Node { inner: Arc::new(inner) };
         // The periodic measurement reports errors.
         _ = space_monitor::update(&node.inner.storage).await;
-        if let Err(error) = serve(&node, listener) {
+        if let Err(error) = serve(&node) {
             // Ends the tasks of the write path.
             node.inner.context.stopped.cancel();
             return Err(error);
@@ -105,7 +114,7 @@ async fn open_data_dir(
     }
     let config = config.clone();
     let callbacks = callbacks.clone();
-    tokio::task::spawn_blocking(move || open_unless_damaged(&config, &callbacks, hash_seed)).await?
+    environment::spawn_blocking(move || open_unless_damaged(&config, &callbacks, hash_seed)).await?
 }
 
 fn check_peers(config: &NodeConfig) -> Result<(), StartError> {
@@ -217,7 +226,7 @@ fn serve(node: &Node, listener: TcpListener) -> Result<(), StartError> {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .add_service(peer_server::server(node.inner.clone()))
         .add_service(admin_server::server(node.clone()));
-    tokio::spawn(async move {
+    environment::spawn(async move {
         let stopped = context.stopped.clone();
         if let Err(error) = server.serve_with_incoming_shutdown(incoming, stopped.cancelled_owned()).await {
             context.fail(FatalError::Other(format!("the node port failed: {error}")));

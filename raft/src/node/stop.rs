@@ -2,6 +2,7 @@
 //! membership stays as it is.
 
 use crate::consensus::instance::RunningRaft;
+use crate::environment;
 use crate::node::{Inner, Node};
 use prefixd_storage::{DataDirError, LogError};
 use std::time::Duration;
@@ -68,7 +69,7 @@ impl Node {
         }
         // This is a separate task, so that the directory stays locked if the caller gives up during the wait.
         let snapshots = storage.snapshots.clone();
-        tokio::task::spawn_blocking(move || snapshots.close()).await?;
+        environment::spawn_blocking(move || snapshots.close()).await?;
         let log = storage.log.store();
         let bootstrap_state = membership.bootstrap_state.clone();
         let release = move || -> Result<(), ReleaseError> {
@@ -77,7 +78,7 @@ impl Node {
             bootstrap_state.close().unlock()?;
             Ok(())
         };
-        tokio::task::spawn_blocking(release).await?
+        environment::spawn_blocking(release).await?
     }
 }
 
@@ -133,7 +134,7 @@ impl Inner {
         }
         context.stopped.cancel();
         let store = self.storage.log.store();
-        match tokio::task::spawn_blocking(move || store.close()).await {
+        match environment::spawn_blocking(move || store.close()).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::error!(%error, "the log was not closed cleanly"),
             Err(error) => tracing::error!(%error, "closing the log did not return"),

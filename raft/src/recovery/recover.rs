@@ -8,6 +8,7 @@
 use crate::cluster_id;
 use crate::config::{Peer, Timing};
 use crate::entry_codec;
+use crate::environment;
 use crate::member::Member;
 use crate::recovery::assessment::{DiskPosition, PeerLiveness, RecoveryAssessment, assess};
 use crate::runtime::wall_us;
@@ -19,6 +20,7 @@ use crate::transport::peer_error::PeerError;
 use crate::transport::peer_table::PeerTable;
 use crate::types::{MemberNode, Payload, cluster_id_from_wire, members_of, pos_from_wire, single_voter};
 use prefixd_index::SnapshotAborted;
+use prefixd_net::environment::{random, with_rng};
 use prefixd_net::tls::ClientTls;
 use prefixd_storage::{
     CodecError, DataDir, DataDirError, FileLog, Identity, IdentityError, LogError, LogOptions, LogPos, LogRecord,
@@ -29,7 +31,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpStream;
 
 /// Log records read at a time, in bytes.
 const READ_BYTES: usize = 8 << 20;
@@ -172,7 +173,7 @@ impl SurvivingDisk {
         let (identity, log) = dir.inspect(LogOptions::new)?;
         let (snapshots, damaged) = SnapshotStore::open(&dir.snapshots_path())?;
         log_set_aside(&damaged);
-        let hash_seed = rand::random();
+        let hash_seed = random();
         let loaded = load_snapshot(&identity, Some(&log), &snapshots, hash_seed)?;
         loaded.check_complete(data_dir)?;
         let mut state = loaded.state;
@@ -226,7 +227,7 @@ impl SurvivingDisk {
     /// The disk can't be written, or does not read back what was written.
     pub fn recover(self) -> Result<Recovered, RecoverError> {
         let old = self.identity.cluster_id.ok_or(RecoverError::EmptyLog)?;
-        self.recover_as(cluster_id::generate_recovered(old, wall_us(), &mut rand::rng()))
+        self.recover_as(with_rng(|rng| cluster_id::generate_recovered(old, wall_us(), rng)))
     }
 
     fn recover_as(mut self, cluster_id: u128) -> Result<Recovered, RecoverError> {
@@ -364,7 +365,7 @@ fn replay(log: &FileLog, state: &mut AppliedState) -> Result<(), RecoverError> {
 }
 
 /// Applies one log record, committed or not.
-pub(crate) fn apply_record(state: &mut AppliedState, stored: LogRecord) -> Result<(), RecoverError> {
+fn apply_record(state: &mut AppliedState, stored: LogRecord) -> Result<(), RecoverError> {
     let pos = stored.pos;
     match entry_codec::decode_record(stored)?.payload {
         Payload::Blank => {}
@@ -383,14 +384,14 @@ pub(crate) fn apply_record(state: &mut AppliedState, stored: LogRecord) -> Resul
 }
 
 /// Returns the vote with which a recovered node starts. Its term follows all terms that the disk has seen.
-pub(crate) fn first_vote(node_id: u64, old_vote: Option<Vote>, snapshot_pos: LogPos) -> Vote {
+fn first_vote(node_id: u64, old_vote: Option<Vote>, snapshot_pos: LogPos) -> Vote {
     let voted_term = old_vote.map_or(0, |vote| vote.term);
     Vote { term: voted_term.max(snapshot_pos.term) + 1, voted_for: Some(node_id), committed: false }
 }
 
 /// True if a connection can be opened.
 async fn accepts_connections(addr: &str) -> bool {
-    matches!(tokio::time::timeout(ANSWER_TIMEOUT, TcpStream::connect(addr)).await, Ok(Ok(_)))
+    tokio::time::timeout(ANSWER_TIMEOUT, environment::accepts_connections(addr)).await.unwrap_or(false)
 }
 
 #[cfg(test)]

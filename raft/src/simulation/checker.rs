@@ -1,21 +1,23 @@
 //! Checks the invariants against the committed log. The first node that applies an index determines its entry, and all others
 //! must agree. A small model of sessions, updates and evictions determines what lookups must show.
 
-use crate::entry_codec;
 use crate::membership::promise::Promise;
+use crate::simulation::clients::CLIENTS;
 use crate::simulation::eviction_model::{Entries, Limits, ModelEntry};
-use crate::simulation::executor;
-use crate::simulation::node::Node;
-use crate::simulation::world::{Invariant, WALL_AT_START_US, World};
-use crate::types::{Membership, Payload};
-use openraft::async_runtime::watch::WatchReceiver;
+use crate::simulation::executor::{self, Group};
+use crate::simulation::hosts::Host;
+use crate::simulation::process::{self, Process};
+use crate::simulation::world::{Invariant, WALL_AT_START_US, check, count, fail, trace, world};
+use crate::types::{LogId, Membership, Payload};
+use crate::{Node, cluster_id, entry_codec};
 use prefixd_index::command::{Batch, Command, StampedCommand};
 use prefixd_index::delta::{Delta, EventKind};
 use prefixd_index::{LookupRequest, LookupScratch, Prompt, RankConfig};
 use prefixd_storage::{LogPos, LogRecord};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::Arc;
+use std::ops::RangeInclusive;
+use std::rc::Rc;
 use std::time::Duration;
 
 /// Number of hashes that clients report.
@@ -23,7 +25,7 @@ pub(super) const HASHES: u8 = 6;
 /// Token count of an entry, less the number of its update: a lookup shows by it which update it found.
 const BASE_TOKENS: i32 = 100;
 /// Interval of checking all nodes.
-const INTERVAL: Duration = Duration::from_millis(80);
+const INTERVAL: Duration = Duration::from_millis(250);
 /// A node that has applied nothing new is compared again after so many intervals.
 const IDLE_INTERVALS: u64 = 12;
 /// An entry this close to its expiry may be shown or not.
@@ -41,7 +43,7 @@ pub(super) enum Operation {
 struct Issued {
     client: u64,
     /// The process that received it.
-    stream: u32,
+    stream: Group,
     /// The log indexes at which it was applied.
     applied_at: Vec<u64>,
     /// The removals that the process had counted as lost when it received the update.
@@ -51,31 +53,30 @@ struct Issued {
 /// Known part of the committed log.
 #[derive(Default)]
 pub(super) struct Checker {
-    cluster_id: Option<u128>,
     /// The disks that created the cluster.
     founders: BTreeSet<u64>,
     memberships: BTreeMap<u64, Membership>,
     limits: Limits,
-    /// Term and hash of each committed entry.
-    committed: BTreeMap<u64, (u64, u64)>,
-    /// The committed commands, from which the model of a recovered cluster is built.
-    commands: BTreeMap<u64, StampedCommand>,
+    /// The committed entries. Those of a recovered cluster begin with the entries that the recovery has kept.
+    committed: BTreeMap<u64, LogRecord>,
+    /// The last index that any node has applied.
+    latest: u64,
     digests: BTreeMap<u64, u128>,
     /// Cluster time after each index.
     times: BTreeMap<u64, u64>,
     /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
     /// The last cluster time that a process showed.
-    clocks: BTreeMap<u32, u64>,
+    clocks: BTreeMap<Group, u64>,
     /// The index at which the lookups of a process were compared.
-    compared: BTreeMap<u32, u64>,
+    compared: BTreeMap<Group, u64>,
     time_us: u64,
     sessions: BTreeMap<u128, u64>,
     entries: Entries,
     issued: BTreeMap<u64, Issued>,
-    last_of_stream: BTreeMap<(u64, u32), u64>,
+    last_of_stream: BTreeMap<(u64, Group), u64>,
     /// The updates of each client and process that were acknowledged early.
-    early_acks: BTreeMap<(u64, u32), Vec<u64>>,
+    early_acks: BTreeMap<(u64, Group), Vec<u64>>,
 }
 
 pub(super) fn replica(client: u64) -> String {
@@ -99,38 +100,33 @@ pub(super) fn tokens(update: u64) -> i32 {
     BASE_TOKENS + i32::try_from(update).unwrap()
 }
 
+/// Returns the checker of a cluster.
+pub(super) fn of_cluster(cluster_id: u128) -> Rc<RefCell<Checker>> {
+    world().checkers.borrow_mut().entry(cluster_id).or_default().clone()
+}
+
 impl Checker {
-    /// Records that a disk adopted a cluster. If all disks of the last cluster are lost, that is a new one with a new log.
-    pub(super) fn adopted(&mut self, cluster_id: u128, promise: Option<&Promise>) {
-        if self.cluster_id != Some(cluster_id) {
-            let founders =
-                promise.iter().flat_map(|promise| promise.founders()).map(|founder| founder.node_id).collect();
-            *self = Self { cluster_id: Some(cluster_id), founders, ..Self::default() };
-        }
+    /// Records the founders of the cluster, if a disk has adopted the cluster with their promise.
+    pub(super) fn record_founders(&mut self, promise: Option<&Promise>) {
+        self.founders.extend(promise.iter().flat_map(|promise| promise.founders()).map(|founder| founder.node_id));
     }
 
-    /// Returns the checker for a cluster that starts at `at`. The recovered disk had the committed log before `tail`.
-    pub(super) fn recovered(&self, world: &World, tail: &[LogRecord], at: LogPos, membership: Membership) -> Self {
-        let mut commands = self.commands.clone();
-        commands.split_off(&tail.first().map_or(at.index, |record| record.pos.index));
-        for record in tail {
-            if let Ok(stamped) = entry_codec::decode_command(&record.body) {
-                commands.insert(record.pos.index, stamped);
-            }
+    /// Returns the checker of a recovered cluster, whose first snapshot has the log index `index`. The recovered disk
+    /// `node_id` had the committed log before the records in `tail`.
+    pub(super) fn recovered(&self, node_id: u64, tail: Vec<LogRecord>, index: u64) -> Self {
+        let mut kept = self.committed.clone();
+        kept.split_off(&tail.first().map_or(index, |record| record.pos.index));
+        kept.extend(tail.into_iter().map(|record| (record.pos.index, record)));
+        let mut recovered = Self { latest: index, founders: BTreeSet::from([node_id]), ..Self::default() };
+        for record in kept.into_values() {
+            recovered.apply(record);
         }
-        let mut recovered = Self::default();
-        for (index, stamped) in &commands {
-            recovered.apply(world, *index, stamped);
-        }
-        recovered.commands = commands;
-        recovered.committed.insert(at.index, (at.term, 0));
-        recovered.memberships.insert(at.index, membership);
         recovered
     }
 
     /// The last index that any node has applied.
     pub(super) fn latest(&self) -> u64 {
-        self.committed.last_key_value().map_or(0, |(index, _)| *index)
+        self.latest
     }
 
     /// The sets of voters of which a majority must agree: two while a membership change is halfway.
@@ -139,118 +135,118 @@ impl Checker {
         latest.map_or_else(|| vec![self.founders.clone()], |(_, membership)| membership.get_joint_config().clone())
     }
 
-    /// The voters by the committed log, unless a change is halfway.
-    pub(super) fn voters(&self) -> Option<&BTreeSet<u64>> {
-        match &self.memberships.last_key_value()?.1.get_joint_config()[..] {
-            [voters] => Some(voters),
-            _ => None,
-        }
-    }
-
-    /// True if exactly these disks are members, and all of them voters.
-    pub(super) fn are_all_voters(&self, disks: &[u64]) -> bool {
-        let members = self.memberships.last_key_value().map_or(0, |(_, membership)| membership.nodes().count());
-        members == disks.len() && self.voters() == Some(&disks.iter().copied().collect())
-    }
-
     /// Records that a node acts as the leader of a term.
-    pub(super) fn leads(&mut self, world: &World, term: u64, node: u64) {
+    pub(super) fn leads(&mut self, term: u64, node: u64) {
         let known = *self.leaders.entry(term).or_insert_with(|| {
-            world.count("leader", node, (term, 0));
+            count("leader", 0, (term, node));
             node
         });
-        world.check(Invariant::OneLeader, known == node, || format!("{known} and {node} both lead term {term}"));
+        check(Invariant::OneLeader, known == node, || format!("{known} and {node} both lead term {term}"));
     }
 
-    /// Records that a node is about to apply an entry.
-    pub(super) fn commit(&mut self, world: &World, node: u64, pos: LogPos, body: &[u8]) {
-        let mut hasher = DefaultHasher::new();
-        body.hash(&mut hasher);
-        let entry = (pos.term, hasher.finish());
-        world.trace("apply", node, (pos.index, entry.1));
-        if let Some(known) = self.committed.get(&pos.index) {
-            world.check(Invariant::Committed, *known == entry, || {
+    /// Checks the log entries that a node has just applied, or the snapshot that it has installed instead.
+    pub(super) fn check_applied(&mut self, host: &Host, node: &Node, indexes: RangeInclusive<u64>) {
+        let published = &node.inner.context.state.published;
+        // A snapshot replaces the node's earlier digests.
+        let is_snapshot = indexes.start() > &1 && node.digest_at(indexes.start() - 1).is_none()
+            || node.digest_at(*indexes.start()).is_none();
+        if is_snapshot {
+            count("snapshot installed", host.number, (*indexes.end(), 0));
+        }
+        for index in indexes {
+            let Some(digest) = node.digest_at(index) else { continue };
+            self.check_digest(host.number, index, digest);
+            if let Some(record) = host.disk.log().and_then(|log| log.record(index)).filter(|_| !is_snapshot) {
+                self.commit(host.number, record);
+            }
+        }
+        let status = published.view.load().status();
+        let is_recovered = node.cluster_id().is_some_and(cluster_id::is_recovered);
+        self.check_time(host.number, status.applied_index, status.time_us, is_recovered);
+    }
+
+    /// Records that a host has applied an entry.
+    fn commit(&mut self, host: u64, record: LogRecord) {
+        let pos = record.pos;
+        trace("apply", host, (pos.term, pos.index));
+        if pos.index <= self.latest {
+            let known = self.committed.get(&pos.index);
+            return check(Invariant::Committed, known == Some(&record), || {
                 format!(
-                    "node {node} applies index {} of term {}, others applied another entry of term {} there",
-                    pos.index, pos.term, known.0
+                    "host {host} applies {pos:?}, others applied another entry at {:?}",
+                    known.map(|known| known.pos)
                 )
             });
-            return;
         }
-        if let Some(membership) = membership_of(pos, body) {
-            world.count("membership", node, (pos.index, membership.get_joint_config().len() as u64));
+        if let Some(membership) = membership_of(&record) {
+            count("membership", host, (pos.index, membership.get_joint_config().len() as u64));
             self.memberships.insert(pos.index, membership);
         }
-        if world.options.checks_disks {
-            self.check_quorum(world, node, pos);
+        if world().options.checks_disks {
+            self.check_quorum(host, pos);
         }
-        let latest = self.latest();
-        world.check(Invariant::Committed, latest == 0 || pos.index == latest + 1, || {
-            format!("node {node} applies index {} while {latest} was the last", pos.index)
+        check(Invariant::Committed, pos.index == self.latest + 1, || {
+            format!("host {host} applies index {} while {} was the last", pos.index, self.latest)
         });
-        self.committed.insert(pos.index, entry);
-        if let Ok(stamped) = entry_codec::decode_command(body) {
-            self.apply(world, pos.index, &stamped);
-            self.commands.insert(pos.index, stamped);
-        }
+        self.latest = pos.index;
+        self.apply(record);
     }
 
-    /// Checks that an entry which is being applied is on the disks of a quorum, of both voter sets while a change is
-    /// halfway. A leader counts by the latest membership in its log, which may not be committed yet.
-    fn check_quorum(&self, world: &World, node: u64, pos: LogPos) {
-        let holders: BTreeSet<u64> =
-            world.disks().iter().filter(|disk| disk.has_durable(pos)).map(|disk| disk.node).collect();
+    /// Checks that an applied entry is on the disks of a quorum, of both voter sets while a change is halfway. A leader
+    /// counts by the latest membership in its log, which may not be committed yet.
+    fn check_quorum(&self, host: u64, pos: LogPos) {
+        let world = world();
+        let durable = world.durable.borrow();
+        let holders = durable.holders.get(&pos).cloned().unwrap_or_default();
         let is_on_quorum = |voter_sets: &[BTreeSet<u64>]| {
             voter_sets.iter().all(|voters| voters.intersection(&holders).count() * 2 > voters.len())
         };
-        let known = self.memberships.range(..=pos.index).next_back();
-        let known = known.map(|(_, membership)| membership.get_joint_config().clone()).unwrap_or_default();
-        if is_on_quorum(&known) {
-            return;
-        }
-        let is_by_later = world.disks().iter().any(|disk| {
-            disk.log(|log| {
-                log.records
-                    .range(pos.index + 1..)
-                    .filter_map(|(_, record)| membership_of(record.pos, &record.body))
-                    .any(|membership| is_on_quorum(membership.get_joint_config()))
-            })
-        });
-        world.check(Invariant::OnQuorum, is_by_later, || {
-            format!("node {node} applies {pos:?}, which is on the disks {holders:?}; the voters are {known:?}")
+        let known = self.voter_sets();
+        let mut later = durable.memberships.range(pos..).map(|(_, membership)| membership.get_joint_config());
+        let is_stored = is_on_quorum(&known) || later.any(|voter_sets| is_on_quorum(voter_sets));
+        check(Invariant::OnQuorum, is_stored, || {
+            format!("host {host} applies {pos:?}, which is on the disks {holders:x?}; the voters are {known:x?}")
         });
     }
 
-    fn apply(&mut self, world: &World, index: u64, stamped: &StampedCommand) {
+    /// Adds a committed entry to the model.
+    fn apply(&mut self, record: LogRecord) {
+        if let Ok(stamped) = entry_codec::decode_command(&record.body) {
+            self.apply_command(record.pos.index, &stamped);
+        }
+        self.committed.insert(record.pos.index, record);
+    }
+
+    fn apply_command(&mut self, index: u64, stamped: &StampedCommand) {
         self.time_us = self.time_us.max(stamped.stamp_us);
         match &stamped.command {
             Command::Deltas(batches) => {
                 for batch in batches {
                     let last = self.sessions.get(&batch.session).copied();
                     if last.is_some_and(|last| batch.sequence <= last) {
-                        world.count("repeat skipped", 0, (index, batch.sequence));
+                        count("repeat skipped", 0, (index, batch.sequence));
                         continue;
                     }
                     self.sessions.insert(batch.session, batch.sequence);
-                    self.apply_batch(world, index, batch);
+                    self.apply_batch(index, batch);
                 }
             }
             Command::Sweep => {
                 let marked = self.limits.after_sweep(self.time_us, &mut self.entries);
-                world.count("sweep", 0, (index, marked as u64));
+                count("sweep", 0, (index, marked as u64));
             }
             Command::ClusterMeta(meta) => self.limits.set_meta(meta.clone()),
             Command::SetPolicy(set) => {
-                world.count("policy set", 0, (index, set.quotas.len() as u64));
+                count("policy set", 0, (index, set.quotas.len() as u64));
                 self.limits.set_policies(set);
             }
-            Command::AccessCounts(_) => world.count("access counts", 0, (index, 0)),
-            Command::Audit => world.count("audit", 0, (index, 0)),
+            Command::AccessCounts(_) => count("access counts", 0, (index, 0)),
+            Command::Audit => count("audit", 0, (index, 0)),
             _ => {}
         }
     }
 
-    fn apply_batch(&mut self, world: &World, index: u64, batch: &Batch) {
+    fn apply_batch(&mut self, index: u64, batch: &Batch) {
         for delta in &batch.deltas {
             match delta {
                 Delta::Update(update) => {
@@ -265,14 +261,14 @@ impl Checker {
                             singles.chain(chain).collect::<Vec<_>>()
                         })
                         .collect();
-                    self.check_order(world, index, id, &hashes);
+                    self.check_order(index, id, &hashes);
                     for hash in hashes {
                         let entry = ModelEntry { update: id, seen_us: self.time_us, may_be_gone: false };
                         self.entries.insert((client, hash), entry);
                     }
                     let marked = self.limits.after_update(tenant(client), &mut self.entries);
                     if marked > 0 {
-                        world.count("update over a limit", client, (index, marked as u64));
+                        count("update over a limit", client, (index, marked as u64));
                     }
                 }
                 // The simulated clients register no engines.
@@ -292,7 +288,7 @@ impl Checker {
     }
 
     /// Checks that an update is applied for the first time, and after the earlier ones of its stream.
-    fn check_order(&mut self, world: &World, index: u64, id: u64, hashes: &[u8]) {
+    fn check_order(&mut self, index: u64, id: u64, hashes: &[u8]) {
         let Some(issued) = self.issued.get_mut(&id) else { return };
         let client = issued.client;
         issued.applied_at.push(index);
@@ -307,35 +303,37 @@ impl Checker {
         let message =
             format!("update {id} of client {client} is applied at {:?}, after update {latest}", issued.applied_at);
         if let Some(hash) = evicted {
-            world.fail(Invariant::StaysEvicted, format!("{message}; hash {hash} was evicted in between"));
-        } else if world.options.checks_disks {
-            world.fail(Invariant::AppliedOnce, message);
+            fail(Invariant::StaysEvicted, format!("{message}; hash {hash} was evicted in between"));
+        } else if world().options.checks_disks {
+            fail(Invariant::AppliedOnce, message);
         }
     }
 
-    /// Checks a node's digest after an index.
-    pub(super) fn digest(&mut self, world: &World, node: u64, index: u64, digest: u128) {
+    /// Checks the digest of a host after an index.
+    fn check_digest(&mut self, host: u64, index: u64, digest: u128) {
         let known = *self.digests.entry(index).or_insert(digest);
-        world.check(Invariant::Digest, known == digest, || {
-            format!("node {node} has digest {digest:032x} at {index}, the first node there had {known:032x}")
+        check(Invariant::Digest, known == digest, || {
+            format!("host {host} has digest {digest:032x} at {index}, the first node there had {known:032x}")
         });
     }
 
-    /// Checks the time of a node's state after an index.
-    pub(super) fn time(&mut self, world: &World, node: u64, index: u64, time_us: u64) {
+    /// Checks the cluster time of a host after an index.
+    fn check_time(&mut self, host: u64, index: u64, time_us: u64, is_recovered: bool) {
         let known = *self.times.entry(index).or_insert(time_us);
-        world.check(Invariant::Time, known == time_us, || {
-            format!("node {node} is at {time_us} us at index {index}, the first node there was at {known}")
+        check(Invariant::Time, known == time_us, || {
+            format!("host {host} is at {time_us} us at index {index}, the first node there was at {known}")
         });
-        let elapsed = u64::try_from(executor::elapsed().as_micros()).unwrap();
-        let latest = WALL_AT_START_US + elapsed + elapsed / 80 + 200_000;
-        world.check(Invariant::Time, time_us <= latest, || {
-            format!("node {node} is at {time_us} us at index {index}, {} us ahead", time_us - latest)
+        let elapsed_us = executor::elapsed().as_micros() as u64;
+        let latest_us = WALL_AT_START_US + elapsed_us + elapsed_us / 80 + 200_000;
+        // A recovered cluster begins with one voter, whose clock nothing can correct.
+        let follows_wrong_clock = is_recovered && world().count_of("clock jump") > 0;
+        check(Invariant::Time, time_us <= latest_us || follows_wrong_clock, || {
+            format!("host {host} is at {time_us} us at index {index}, {} us ahead", time_us - latest_us)
         });
     }
 
     /// Gives a number to an update that a client sends.
-    pub(super) fn issue(&mut self, client: u64, stream: u32, lost_before: u64) -> u64 {
+    pub(super) fn issue(&mut self, client: u64, stream: Group, lost_before: u64) -> u64 {
         let id = self.issued.len() as u64 + 1;
         self.issued.insert(id, Issued { client, stream, applied_at: Vec::new(), lost_before });
         id
@@ -354,54 +352,55 @@ impl Checker {
 
     /// Checks that an acknowledged update is in the log, and with it the client's earlier removals on the same process.
     /// Only removals that were counted as lost before the update arrived may be missing.
-    pub(super) fn acknowledge(&mut self, world: &World, id: u64, index: u64) {
+    pub(super) fn acknowledge(&mut self, id: u64, index: u64) {
         let Issued { client, stream, applied_at, lost_before } = &self.issued[&id];
         for earlier in self.early_acks.get(&(*client, *stream)).into_iter().flatten().filter(|other| **other < id) {
             let was_counted = *lost_before > self.issued[earlier].lost_before;
-            world.check(Invariant::EarlyAck, self.is_applied(*earlier) || was_counted, || {
+            check(Invariant::EarlyAck, self.is_applied(*earlier) || was_counted, || {
                 format!("update {id} was acknowledged, but the earlier removal {earlier} isn't in the log")
             });
         }
-        world.check(Invariant::Acknowledged, applied_at.iter().any(|at| *at <= index), || {
+        check(Invariant::Acknowledged, applied_at.iter().any(|at| *at <= index), || {
             format!("update {id} was acknowledged at {index}; it was applied at {applied_at:?}")
         });
     }
 
     /// Compares the lookups of a node that has applied everything with the model.
-    fn compare(&mut self, world: &World, node: &Node, clients: u64, interval: u64) {
+    fn compare(&mut self, process: &Process, node: &Node, interval: u64) {
+        let host = process.host.number;
         let latest = self.latest();
-        let is_idle = !interval.is_multiple_of(IDLE_INTERVALS) && self.compared.get(&node.group) == Some(&latest);
-        if node.core.published.applied_index() != latest || is_idle {
+        let is_idle = !interval.is_multiple_of(IDLE_INTERVALS) && self.compared.get(&process.group) == Some(&latest);
+        if node.applied_index() != latest || is_idle {
             return;
         }
-        self.compared.insert(node.group, latest);
-        let now_us = node.core.published.now_us();
-        let view = node.core.published.view.load_full();
+        self.compared.insert(process.group, latest);
+        let now_us = node.now_us();
+        let view = node.view();
         let mut scratch = LookupScratch::default();
         let mut entries = 0;
-        for first in 0..clients.min(2) {
+        for first in 0..2 {
             let mut prefixes = 0;
             for hash in 0..HASHES {
                 let shown = lookup(&view, tenant(first), hash, now_us, &mut scratch);
                 entries += shown.len() as u64;
                 prefixes += u64::from(!shown.is_empty());
-                for client in (first..clients).step_by(2) {
-                    self.compare_entry(world, node, (client, hash), shown.get(&client).copied(), now_us);
+                for client in (first..CLIENTS).step_by(2) {
+                    self.compare_entry(host, (client, hash), shown.get(&client).copied(), now_us);
                 }
             }
             let limit = self.limits.max_prefixes(tenant(first));
-            world.check(Invariant::Limits, limit.is_none_or(|limit| prefixes <= limit), || {
-                format!("node {} shows {prefixes} prefixes of {}, whose quota is {limit:?}", node.id, tenant(first))
+            check(Invariant::Limits, limit.is_none_or(|limit| prefixes <= limit), || {
+                format!("host {} shows {prefixes} prefixes of {}, whose quota is {limit:?}", host, tenant(first))
             });
         }
         let limit = self.limits.max_entries();
-        world.check(Invariant::Limits, limit.is_none_or(|limit| entries <= limit), || {
-            format!("node {} shows {entries} entries, the cap is {limit:?}", node.id)
+        check(Invariant::Limits, limit.is_none_or(|limit| entries <= limit), || {
+            format!("host {} shows {entries} entries, the cap is {limit:?}", host)
         });
-        world.trace("compared", node.id, (self.latest(), 0));
+        trace("compared", host, (self.latest(), 0));
     }
 
-    fn compare_entry(&self, world: &World, node: &Node, (client, hash): (u64, u8), shown: Option<i32>, now_us: u64) {
+    fn compare_entry(&self, host: u64, (client, hash): (u64, u8), shown: Option<i32>, now_us: u64) {
         let entry = self.entries.get(&(client, hash));
         let age_us = entry.map_or(0, |entry| now_us.saturating_sub(entry.seen_us));
         let ttl_us = self.limits.ttl_us(tenant(client));
@@ -411,32 +410,33 @@ impl Checker {
         let expected = entry.filter(|_| age_us < ttl_us).map(|entry| tokens(entry.update));
         let is_evicted = shown.is_none() && entry.is_some_and(|entry| entry.may_be_gone);
         if is_evicted && expected.is_some() {
-            world.count("entry evicted by a limit", node.id, (client, u64::from(hash)));
+            count("entry evicted by a limit", host, (client, u64::from(hash)));
         }
-        world.check(Invariant::Visible, shown == expected || is_evicted, || {
+        check(Invariant::Visible, shown == expected || is_evicted, || {
             format!(
-                "node {} at index {} shows {shown:?} for hash {hash} of client {client}, the log says {entry:?}, \
+                "host {} at index {} shows {shown:?} for hash {hash} of client {client}, the log says {entry:?}, \
                  {age_us} us ago",
-                node.id,
+                host,
                 self.latest()
             )
         });
     }
 
     /// Checks that the cluster time of a process never runs backwards.
-    fn check_clock(&mut self, world: &World, node: &Node) {
-        let now_us = node.core.published.now_us();
-        let last = self.clocks.entry(node.group).or_default();
-        world.check(Invariant::Time, now_us >= *last, || {
-            format!("the cluster time of node {} went from {last} to {now_us} us", node.id)
+    fn check_clock(&mut self, process: &Process, node: &Node) {
+        let host = process.host.number;
+        let now_us = node.now_us();
+        let last = self.clocks.entry(process.group).or_default();
+        check(Invariant::Time, now_us >= *last, || {
+            format!("the cluster time of host {} went from {last} to {now_us} us", host)
         });
         *last = now_us;
     }
 }
 
 /// The membership that a log record sets, if it sets one.
-fn membership_of(pos: LogPos, body: &[u8]) -> Option<Membership> {
-    match entry_codec::decode_entry(pos, body.into()).ok()?.payload {
+pub(super) fn membership_of(record: &LogRecord) -> Option<Membership> {
+    match entry_codec::decode_record(record.clone()).ok()?.payload {
         Payload::Membership(membership) => Some(membership),
         Payload::Blank | Payload::Normal(_) => None,
     }
@@ -479,32 +479,20 @@ fn lookup(
 }
 
 /// Checks all nodes at an interval until the run ends.
-pub(super) async fn run(world: Arc<World>, clients: u64) {
-    for interval in 1u64.. {
-        executor::sleep(INTERVAL).await;
-        for node in world.nodes() {
-            let checker = world.checker_of(node.cluster_id);
-            let mut checker = checker.lock().unwrap();
-            let (state, term, positions) = {
-                let metrics = node.raft().metrics();
-                let metrics = metrics.borrow_watched();
-                let index = |id: &Option<crate::types::LogId>| id.as_ref().map_or(0, |id| id.index());
-                let positions = [
-                    index(&metrics.purged),
-                    index(&metrics.snapshot),
-                    index(&metrics.last_applied),
-                    index(&metrics.local_committed),
-                ];
-                (metrics.state, metrics.current_term, positions)
-            };
-            if state == openraft::ServerState::Leader {
-                checker.leads(&world, term, node.id);
-            }
-            world.check(Invariant::Positions, positions.is_sorted(), || {
-                format!("node {}: purged, snapshot, applied, committed: {positions:?}", node.id)
+pub(super) async fn run() {
+    for interval in 1.. {
+        tokio::time::sleep(INTERVAL).await;
+        for process in process::members() {
+            let metrics = process.metrics().unwrap();
+            let log_ids = [metrics.purged, metrics.snapshot, metrics.last_applied, metrics.local_committed];
+            let positions = log_ids.map(|id| id.as_ref().map_or(0, LogId::index));
+            check(Invariant::Positions, positions.is_sorted(), || {
+                format!("host {}: purged, snapshot, applied, committed: {positions:?}", process.host.number)
             });
-            checker.check_clock(&world, &node);
-            checker.compare(&world, &node, clients, interval);
+            let node = process.node().unwrap();
+            let checker = process.checker();
+            checker.borrow_mut().check_clock(&process, &node);
+            checker.borrow_mut().compare(&process, &node, interval);
         }
     }
 }

@@ -2,18 +2,18 @@
 //! was answered. Each update carries its number in its stats and its token count. Half of the evictions ask for an early
 //! acknowledgment, and so do half of the additions on a node that queues reports.
 
-use crate::DefaultAck;
-use crate::runtime::Runtime;
 use crate::simulation::checker::{HASHES, Operation, hash_bytes, replica, tenant, tokens};
-use crate::simulation::executor;
-use crate::simulation::node::{Node, PROPOSE_TIMEOUT};
-use crate::simulation::world::{Invariant, World};
+use crate::simulation::executor::{self, chance, pause_ms, random_in};
+use crate::simulation::process::{self, Process, timing};
+use crate::simulation::world::{Invariant, check, count, trace, world};
 use crate::write::early_acks::MAX_OPEN_TIME;
-use crate::write::ingest_queue::PendingDelta;
+use crate::{DefaultAck, Node};
 use prefixd_index::delta::{Chain, Delta, EntryGroup, Event, EventKind, SingleHashes, Stats, Update};
 use rand::RngExt;
-use std::sync::Arc;
+use std::ops::Range;
+use std::rc::Rc;
 use std::time::Duration;
+use tokio::time::{Instant, timeout};
 
 /// Clients of a run. Each has a replica of its own.
 pub(super) const CLIENTS: u64 = 4;
@@ -67,122 +67,103 @@ fn random_operation() -> Operation {
     })
 }
 
-/// A random running node.
-pub(super) fn random_node(world: &World) -> Option<Arc<Node>> {
-    let nodes = world.nodes();
-    if nodes.is_empty() {
-        return None;
-    }
-    let at = executor::random(|rng| rng.random_range(0..nodes.len()));
-    nodes.get(at).cloned()
+fn lost_blocks(node: &Node) -> u64 {
+    node.inner.write.queues().early_acks().lost_blocks()
 }
 
-/// Sends one update; true if it was acknowledged.
-pub(super) async fn send(world: Arc<World>, node: Arc<Node>, client: u64, operation: Operation) -> bool {
-    let Some(submitted) = submit(&world, &node, client, &operation) else { return false };
-    submitted.await
+/// Sends one update through a member. Returns true if it was acknowledged.
+pub(super) async fn send(process: &Process, client: u64, operation: Operation) -> bool {
+    process.run(submit(client, operation)).await == Some(true)
 }
 
-fn submit(
-    world: &Arc<World>,
-    node: &Node,
-    client: u64,
-    operation: &Operation,
-) -> Option<impl Future<Output = bool> + Send + 'static + use<>> {
-    let queues = node.ingest_queues.get()?;
-    let checker = world.checker_of(node.cluster_id);
-    let id = checker.lock().unwrap().issue(client, node.group, queues.early_acks().lost_blocks());
-    let (deltas, withdrawal) = PendingDelta::of_caller(deltas(client, id, operation));
-    let submitted = queues.submit(deltas);
-    let (world, node) = (world.clone(), node.id);
-    world.trace("submit", node, (client, id));
-    Some(async move {
-        let _withdrawal = withdrawal;
-        match submitted.await {
-            Ok(index) => {
-                world.count("acknowledged", node, (id, index));
-                checker.lock().unwrap().acknowledge(&world, id, index);
-                true
-            }
-            Err(_) => {
-                world.count("not acknowledged", node, (id, 0));
-                false
-            }
-        }
-    })
+/// Submits an update to the current process. Returns true if it was acknowledged.
+async fn submit(client: u64, operation: Operation) -> bool {
+    let process = Process::current();
+    let host = process.host.number;
+    let node = process.node().unwrap();
+    let id = process.checker().borrow_mut().issue(client, process.group, lost_blocks(&node));
+    trace("submit", host, (client, id));
+    let Ok(index) = node.submit(deltas(client, id, &operation)).await else {
+        count("not acknowledged", host, (id, 0));
+        return false;
+    };
+    count("acknowledged", host, (id, index));
+    check(Invariant::Acknowledged, node.applied_index() >= index, || {
+        format!("host {host} acknowledges update {id} at {index}, but has applied only {}", node.applied_index())
+    });
+    process.checker().borrow_mut().acknowledge(id, index);
+    true
 }
 
-/// Sends a write without waiting for its commit, and checks its fate for as long as the process runs. Returns false if
-/// the node doesn't acknowledge it early.
-fn submit_early(world: &Arc<World>, node: &Arc<Node>, client: u64, operation: &Operation) -> bool {
-    let Some(queues) = node.ingest_queues.get() else { return false };
-    let lost_before = queues.early_acks().lost_blocks();
-    let checker = world.checker_of(node.cluster_id);
-    let id = checker.lock().unwrap().issue(client, node.group, lost_before);
-    let accepted_at = node.now();
-    let Ok(ack) = queues.try_submit_early(deltas(client, id, operation), accepted_at) else {
-        world.count("no early acknowledgment", node.id, (id, 0));
+/// Submits an update without waiting for its commit, and checks its fate for as long as the process runs. Returns false
+/// if the node doesn't acknowledge the update early.
+async fn submit_early(client: u64, operation: Operation) -> bool {
+    let process = Process::current();
+    let host = process.host.number;
+    let node = process.node().unwrap();
+    let lost_before = lost_blocks(&node);
+    let id = process.checker().borrow_mut().issue(client, process.group, lost_before);
+    let accepted_at = Instant::now();
+    let Ok(ack) = node.submit_early(deltas(client, id, &operation)) else {
+        count("no early acknowledgment", host, (id, 0));
         return false;
     };
     let is_report = matches!(operation, Operation::Add(_));
-    world.count(if is_report { "report queued" } else { "acknowledged early" }, node.id, (id, 0));
-    checker.lock().unwrap().acknowledge_early(id);
-    let world = world.clone();
-    let watched = node.clone();
-    node.spawn(async move {
-        let early_acks = watched.ingest_queues.get().unwrap().early_acks();
-        while !early_acks.is_settled(ack) {
-            executor::sleep(Duration::from_millis(100)).await;
-        }
-        if checker.lock().unwrap().is_applied(id) {
+    count(if is_report { "report queued" } else { "acknowledged early" }, host, (id, 0));
+    process.checker().borrow_mut().acknowledge_early(id);
+    executor::spawn(async move {
+        executor::wait_until(Duration::from_millis(250), || node.is_settled(ack)).await;
+        if process.checker().borrow().is_applied(id) {
             return;
         }
-        world.count(if is_report { "report lost" } else { "removal lost" }, watched.id, (id, 0));
+        count(if is_report { "report lost" } else { "removal lost" }, host, (id, 0));
         // A write is given up together with the oldest one of its queue, and without a last pause between attempts.
-        let least_wait = PROPOSE_TIMEOUT - MAX_OPEN_TIME - Duration::from_millis(250);
-        let waited = watched.now() - accepted_at;
-        let is_counted = early_acks.lost_blocks() > lost_before;
-        world.check(Invariant::EarlyAck, is_counted && waited >= least_wait, || {
+        let least_wait = timing().propose_timeout - MAX_OPEN_TIME - Duration::from_millis(250);
+        let waited = accepted_at.elapsed();
+        // A lack of disk space isn't retried.
+        let is_early = waited < least_wait && world().count_of("disk fills up") == 0;
+        let is_counted = lost_blocks(&node) > lost_before;
+        check(Invariant::EarlyAck, is_counted && !is_early, || {
             format!("write {id} was lost after {waited:?}; counted: {is_counted}")
         });
     });
     true
 }
 
-/// Runs one client until the run ends.
-pub(super) async fn run(world: Arc<World>, client: u64) {
-    let mut last = None;
+/// Starts the clients with these numbers. They run until the run ends.
+pub(super) fn start(clients: Range<u64>) {
+    for client in clients {
+        executor::spawn(run(client));
+    }
+}
+
+async fn run(client: u64) {
+    let mut connected: Option<Rc<Process>> = None;
     loop {
-        executor::sleep(executor::random_duration(Duration::from_millis(5), Duration::from_millis(120))).await;
-        if executor::random_bool(0.03) {
-            last = None;
-        }
-        let node = last.and_then(|id| world.node(id)).or_else(|| random_node(&world));
-        let Some(node) = node else { continue };
-        last = Some(node.id);
+        let longest_pause_ms = if chance(0.3) { 20 } else { 1_000 };
+        pause_ms(1..=longest_pause_ms).await;
+        let kept = connected.take().filter(|process| process.is_listening() && chance(0.97));
+        let Some(process) = kept.or_else(process::random_member) else { continue };
+        connected = Some(process.clone());
         let operation = random_operation();
         let may_be_early = match operation {
-            Operation::Add(_) => node.default_ack == DefaultAck::Queued,
+            Operation::Add(_) => process.node().unwrap().inner.context.config.default_ack == DefaultAck::Queued,
             Operation::Evict(_) => true,
             Operation::Clear => false,
         };
-        let asks_early = may_be_early && executor::random_bool(0.5);
-        if asks_early && submit_early(&world, &node, client, &operation) {
+        if may_be_early && chance(0.5) && process.run(submit_early(client, operation.clone())).await == Some(true) {
             continue;
         }
-        let Some(submitted) = submit(&world, &node, client, &operation) else { continue };
-        if executor::random_bool(0.05) {
-            let patience = executor::random_duration(Duration::ZERO, Duration::from_millis(20));
-            if executor::timeout(patience, submitted).await.is_none() {
-                world.count("given up", node.id, (client, 0));
+        if chance(0.05) {
+            let patience = random_in(Duration::ZERO..=Duration::from_millis(50));
+            if let Some(Err(_)) = process.run(timeout(patience, submit(client, operation))).await {
+                count("given up", process.host.number, (client, 0));
             }
-        } else if executor::random_bool(0.4) {
-            executor::spawn(async move {
-                // `submit` records whether it was acknowledged.
-                let _acknowledged = submitted.await;
-            });
-        } else if !submitted.await {
-            last = None;
+        } else if chance(0.4) {
+            // The client sends its next update without waiting for this one.
+            drop(process.run(submit(client, operation)));
+        } else if !send(&process, client, operation).await {
+            connected = None;
         }
     }
 }

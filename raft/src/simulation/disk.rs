@@ -1,535 +1,571 @@
-//! Simulated disk of one node, which loses what isn't synced.
+//! The disk of a host: a real data directory, and a simulated device in front of its log.
 //!
-//! Changes of the log are visible at once and become durable in their order, a group at a time. A power cut keeps a random
-//! first part of those that wait. Snapshots, and the identity with its promise, are written whole or not at all.
-//! The simulated disk must not promise more than the storage crate's `LogStore` does. A full disk, a failed sync or a failed read ends the
-//! log, as in `FileLog`; after a full disk it can be opened again.
+//! A change of the log is visible at once. Changes become durable in their order, a group at a time, and a power loss
+//! keeps a random first part of those that wait. The real log receives the durable changes when the simulated log ends.
+//! All other files are written whole or not at all.
 
-use crate::election::probe::DiskLatency;
-use crate::membership::bootstrap_decision::DiskState;
-use crate::simulation::executor;
-use crate::simulation::world::{Invariant, PlantedBug, World};
-use prefixd_storage::{LogPos, LogRecord, SnapshotManifest, Vote};
-use rand::RngExt;
-use std::cmp::Reverse;
+use crate::entry_codec;
+use crate::simulation::executor::{self, chance, random_in};
+use crate::simulation::process::Process;
+use crate::simulation::world::{Invariant, PlantedBug, check, count, trace, world};
+use crate::types::Membership;
+use prefixd_index::command::Command;
+use prefixd_storage::{
+    FailureKind, FaultHook, FileLog, Identity, LogError, LogFile, LogPos, LogRecord, LogState, LogStats, LogStore,
+    OnDurable, StorageFailure, Vote, identity_path,
+};
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io;
 use std::ops::Range;
-use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep_until};
 
-/// Snapshots kept, as many as the storage crate keeps.
-const KEPT_SNAPSHOTS: usize = 2;
+type SyncResult = oneshot::Receiver<Result<(), LogError>>;
 
-/// A snapshot on a disk.
-pub(super) struct StoredSnapshot {
-    pub(super) manifest: SnapshotManifest,
-    pub(super) records: Vec<Vec<u8>>,
+thread_local! {
+    /// The sync for which the current blocking call would wait.
+    static AWAITED_SYNC: Cell<Option<SyncResult>> = const { Cell::new(None) };
 }
 
-impl StoredSnapshot {
-    /// The last log index that it covers.
-    pub(super) fn last(&self) -> u64 {
-        self.manifest.last.map_or(0, |pos| pos.index)
-    }
-
-    pub(super) fn records(&self) -> impl Iterator<Item = Result<Vec<u8>, std::io::Error>> + '_ {
-        self.records.iter().cloned().map(Ok)
-    }
+pub(super) fn take_awaited_sync() -> Option<SyncResult> {
+    AWAITED_SYNC.take()
 }
 
-/// Content of a log.
-#[derive(Clone, Default)]
-pub(super) struct LogContent {
-    pub(super) records: BTreeMap<u64, LogRecord>,
-    pub(super) purged: Option<LogPos>,
-    pub(super) vote: Option<Vote>,
-    pub(super) committed: Option<LogPos>,
+/// What the logs of a run have reported as durable, including the logs that are lost.
+#[derive(Default)]
+pub(super) struct DurableHistory {
+    /// The ids of the disks that have stored each position.
+    pub(super) holders: BTreeMap<LogPos, BTreeSet<u64>>,
+    /// The memberships that were appended to any log.
+    pub(super) memberships: BTreeMap<LogPos, Membership>,
+    /// The last vote of each disk.
+    votes: BTreeMap<u64, Vote>,
 }
 
-impl LogContent {
-    pub(super) fn last(&self) -> Option<LogPos> {
-        self.records.last_key_value().map(|(_, record)| record.pos).or(self.purged)
+/// The faults of a disk.
+#[derive(Default)]
+pub(super) struct DiskFaults {
+    /// True if the file system reports no free space. Writes may still succeed.
+    pub(super) is_low: Cell<bool>,
+    /// True if writes fail for lack of space. With a quota, the file system still reports free space.
+    pub(super) is_full: Cell<bool>,
+    pub(super) fails_next_sync: Cell<bool>,
+    pub(super) fails_next_read: Cell<bool>,
+    /// The time since the start of the run before which no sync ends.
+    pub(super) stalled_until: Cell<Duration>,
+    /// Time that each sync takes in addition to the usual time.
+    pub(super) extra_sync_time: Cell<Duration>,
+}
+
+/// The disk of a host. It outlives the host's processes.
+pub(super) struct Disk {
+    pub(super) dir: PathBuf,
+    pub(super) faults: DiskFaults,
+    /// The id of the disk whose older copy was put back, if there is one.
+    pub(super) rolled_back_id: Cell<Option<u64>>,
+    /// The log that was opened last.
+    log: RefCell<Option<Rc<Log>>>,
+}
+
+impl Disk {
+    pub(super) fn new(dir: PathBuf) -> Self {
+        Self { dir, faults: DiskFaults::default(), rolled_back_id: Cell::new(None), log: RefCell::default() }
     }
 
-    /// Applies a change; returns how many records a truncation removed.
-    fn apply(&mut self, change: &Change) -> u64 {
-        match change {
-            Change::Append(records) => {
-                self.records.extend(records.iter().map(|record| (record.pos.index, record.clone())));
-                0
-            }
-            Change::Vote(vote) => {
-                self.vote = Some(*vote);
-                0
-            }
-            Change::Truncate(after) => {
-                let removed = self.records.split_off(&after.map_or(0, |index| index + 1));
-                removed.len() as u64
-            }
-            Change::Purge(upto) => {
-                if self.purged.is_none_or(|purged| purged.index < upto.index) {
-                    self.records = self.records.split_off(&(upto.index + 1));
-                    self.purged = Some(*upto);
-                }
-                0
-            }
+    /// Reads the identity file; `None` if the disk is empty.
+    pub(super) fn identity(&self) -> Option<Identity> {
+        Identity::read(&identity_path(&self.dir)).unwrap()
+    }
+
+    /// The log that was opened last. It may have ended.
+    pub(super) fn log(&self) -> Option<Rc<Log>> {
+        self.log.borrow().clone()
+    }
+
+    pub(super) fn free_bytes(&self) -> u64 {
+        if self.faults.is_low.get() { 0 } else { 1 << 40 }
+    }
+
+    /// Fails while the disk is full.
+    pub(super) fn check_space(&self) -> io::Result<()> {
+        if !self.faults.is_full.get() {
+            return Ok(());
         }
+        count("write to a full disk", Process::current().host.number, (0, 0));
+        Err(io::ErrorKind::StorageFull.into())
+    }
+
+    /// Lets no sync end for this long.
+    pub(super) fn stall(&self, duration: Duration) {
+        self.faults.stalled_until.set(executor::elapsed() + duration);
+    }
+
+    /// Draws the time at which a sync ends that begins now.
+    pub(super) fn end_of_next_sync(&self) -> Instant {
+        let stall = self.faults.stalled_until.get().saturating_sub(executor::elapsed());
+        let usual = random_in(Duration::ZERO..=world().parameters.sync * 2);
+        Instant::now() + stall + usual + self.faults.extra_sync_time.get()
+    }
+
+    /// Loses a random last part of the log's unsynced changes.
+    pub(super) fn lose_power(&self) {
+        if let Some(log) = self.log() {
+            drop(log.end(LogError::Closed));
+        }
+        self.faults.stalled_until.take();
+    }
+
+    /// Copies what would survive a power loss now into the directory `target`.
+    pub(super) fn copy_to(&self, target: &Path) {
+        if let Some(log) = self.log() {
+            log.write_back();
+        }
+        _ = fs::remove_dir_all(target);
+        copy_tree(&self.dir, target);
+    }
+
+    /// Deletes all files. No process may run.
+    pub(super) fn erase(&self) {
+        _ = fs::remove_dir_all(&self.dir);
+        self.log.take();
+    }
+
+    /// Replaces all files by a copy. No process may run.
+    pub(super) fn restore(&self, copy: &Path) {
+        self.erase();
+        copy_tree(copy, &self.dir);
+        self.rolled_back_id.set(self.identity().map(|identity| identity.node_id));
     }
 }
 
-/// A change of a log.
-pub(super) enum Change {
+/// Copies a file or a directory, and keeps the additional files of the target.
+pub(super) fn copy_tree(source: &Path, target: &Path) {
+    if !source.is_dir() {
+        fs::copy(source, target).unwrap();
+        return;
+    }
+    fs::create_dir_all(target).unwrap();
+    for entry in fs::read_dir(source).unwrap().flatten() {
+        copy_tree(&entry.path(), &target.join(entry.file_name()));
+    }
+}
+
+/// Keeps a log from being opened on a full disk. It has no effect on the log's writer thread.
+pub(super) struct FullDisk;
+
+impl FaultHook for FullDisk {
+    fn write(&self, _file: LogFile, _offset: u64, _data: &[u8]) -> io::Result<()> {
+        if executor::is_running() { Process::current().host.disk.check_space() } else { Ok(()) }
+    }
+}
+
+enum Change {
     Append(Vec<LogRecord>),
     Vote(Vote),
     Truncate(Option<u64>),
     Purge(LogPos),
 }
 
-impl Change {
-    fn records(&self) -> &[LogRecord] {
-        match self {
-            Change::Append(records) => records,
-            Change::Vote(_) | Change::Truncate(_) | Change::Purge(_) => &[],
-        }
-    }
-}
-
-type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
-
-/// Why a log ended.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(super) enum LogFailure {
-    /// The disk was full. The log can be opened again when there is space.
-    Full,
-    /// A sync or a read failed. The process has to end.
-    Broken,
-}
-
-fn error(failure: LogFailure) -> io::Error {
-    match failure {
-        LogFailure::Full => io::ErrorKind::StorageFull.into(),
-        LogFailure::Broken => io::Error::other("the disk failed"),
-    }
-}
-
-/// Durable content of a disk at some time.
-pub(super) struct DiskCopy {
-    starts: u64,
-    log: LogContent,
-    snapshots: Vec<Arc<StoredSnapshot>>,
-}
-
+/// The state of a log's writer.
 #[derive(Default)]
-struct State {
-    /// Number of processes that were started with the disk.
-    starts: u64,
-    is_full: bool,
-    /// The next sync fails.
-    fails_sync: bool,
-    /// The next read fails.
-    fails_read: bool,
-    failure: Option<LogFailure>,
-    /// Number of times that the log was opened. Users of an earlier opening are refused.
-    opening: u64,
-    /// Records that were appended to a log that has ended, and were never reported as durable.
-    unsaved: Vec<LogRecord>,
-    durable: LogContent,
-    visible: LogContent,
-    /// Visible changes that are not durable yet.
-    waiting: VecDeque<(Change, Option<Done>)>,
-    snapshots: Vec<Arc<StoredSnapshot>>,
-    /// The last vote that was reported as durable.
-    promised_vote: Option<Vote>,
-    /// Positions that were durable before an earlier copy was put back.
-    rolled_back: BTreeSet<LogPos>,
-    stalled_until: Duration,
-    /// Time that each sync takes in addition to the usual one.
-    extra_sync_time: Duration,
-    /// Start of the log's sync in progress.
-    syncing_since: Option<Duration>,
-    /// Durations of the log's last two syncs.
+struct Writer {
+    /// The visible changes that aren't durable yet.
+    waiting: VecDeque<(Change, OnDurable)>,
+    /// The durable changes that the real log lacks.
+    unwritten: Vec<Change>,
+    /// The committed position at the last sync.
+    synced_committed: Option<LogPos>,
+    /// The records that were waiting when the log ended.
+    unconfirmed: Vec<LogRecord>,
+    syncing_since: Option<Instant>,
     last_sync_times: [Duration; 2],
 }
 
-/// The disk of one node. It outlives the node's processes.
-pub(super) struct Disk {
-    /// Its id, which is also the node's.
-    pub(super) node: u64,
-    /// The host that it is or was in.
-    pub(super) host: u64,
-    /// The identity file and the promise file.
-    pub(super) membership: Mutex<DiskState>,
-    /// True if no process can open the log.
-    pub(super) is_damaged: AtomicBool,
-    state: Mutex<State>,
-    work: Notify,
+/// A log from its opening to its end.
+pub(super) struct Log {
+    host: u64,
+    node_id: u64,
+    files: FileLog,
+    state: Cell<LogState>,
+    records: RefCell<BTreeMap<u64, LogRecord>>,
+    writer: RefCell<Writer>,
+    has_work: Notify,
+    /// The error of all calls after the end.
+    error: RefCell<Option<LogError>>,
 }
 
-fn rank(vote: &Vote) -> (u64, bool, Option<u64>) {
+impl Log {
+    pub(super) fn state(&self) -> LogState {
+        self.state.get()
+    }
+
+    /// Returns a visible record.
+    pub(super) fn record(&self, index: u64) -> Option<LogRecord> {
+        self.records.borrow().get(&index).cloned()
+    }
+
+    /// True if a fault of the disk has ended the log.
+    pub(super) fn has_failed(&self) -> bool {
+        matches!(*self.error.borrow(), Some(LogError::Failed(_)))
+    }
+
+    fn check_open(&self) -> Result<(), LogError> {
+        self.error.borrow().clone().map_or(Ok(()), Err)
+    }
+
+    fn enqueue(&self, change: Change, done: OnDurable) {
+        self.writer.borrow_mut().waiting.push_back((change, done));
+        self.has_work.notify_one();
+    }
+
+    /// Queues a change for which the real log would block.
+    fn enqueue_awaited(&self, change: Change) {
+        let (sender, result) = oneshot::channel();
+        self.enqueue(change, Box::new(|synced| _ = sender.send(synced)));
+        AWAITED_SYNC.set(Some(result));
+    }
+
+    /// Makes the waiting changes durable, a group at a time.
+    async fn run_writer(self: Rc<Self>, process: Rc<Process>) {
+        let disk = &process.host.disk;
+        loop {
+            self.has_work.notified().await;
+            let group_size = self.writer.borrow().waiting.len();
+            if group_size == 0 {
+                continue;
+            }
+            let began = Instant::now();
+            self.writer.borrow_mut().syncing_since = Some(began);
+            sleep_until(disk.end_of_next_sync()).await;
+            if self.check_open().is_err() {
+                return;
+            }
+            if disk.faults.is_full.get() {
+                return self.fail(FailureKind::DiskFull, "disk full");
+            }
+            let has_sync_failed = disk.faults.fails_next_sync.take();
+            if has_sync_failed && world().options.bug != PlantedBug::FailedSyncIgnored {
+                return self.fail(FailureKind::Io, "failed sync");
+            }
+            let mut writer = self.writer.borrow_mut();
+            writer.syncing_since = None;
+            writer.last_sync_times = [began.elapsed(), writer.last_sync_times[0]];
+            writer.synced_committed = self.state().committed;
+            let group: Vec<_> = writer.waiting.drain(..group_size).collect();
+            drop(writer);
+            for (change, done) in group {
+                if !has_sync_failed {
+                    self.make_durable(change);
+                }
+                done(Ok(()));
+            }
+        }
+    }
+
+    fn make_durable(&self, change: Change) {
+        let world = world();
+        let mut history = world.durable.borrow_mut();
+        match change {
+            Change::Append(ref records) => {
+                for record in records {
+                    history.holders.entry(record.pos).or_default().insert(self.node_id);
+                }
+            }
+            Change::Vote(vote) => {
+                self.state.update(|state| LogState { vote: Some(vote), ..state });
+                history.votes.insert(self.node_id, vote);
+                if world.options.bug == PlantedBug::VoteNotPersisted {
+                    return;
+                }
+            }
+            Change::Truncate(_) | Change::Purge(_) => {}
+        }
+        self.writer.borrow_mut().unwritten.push(change);
+    }
+
+    /// Ends the log, and reports the failure like the real log.
+    fn fail(&self, kind: FailureKind, event: &'static str) {
+        count(event, self.host, (0, 0));
+        let failure = StorageFailure { kind, operation: "a simulated access".into(), detail: event.into() };
+        let node = Process::current().node().unwrap();
+        let options = node.inner.storage.log_callbacks.options(0, &node.inner.context.config.limits);
+        options.on_fatal.unwrap()(&failure);
+        let error = LogError::Failed(Arc::new(failure));
+        for done in self.end(error.clone()) {
+            done(Err(error.clone()));
+        }
+    }
+
+    /// Makes a random first part of the waiting changes durable, and closes the files. Returns the callbacks of all
+    /// waiting changes.
+    fn end(&self, error: LogError) -> Vec<OnDurable> {
+        if self.check_open().is_err() {
+            return Vec::new();
+        }
+        self.error.replace(Some(error));
+        self.writer.borrow_mut().syncing_since = None;
+        let waiting = std::mem::take(&mut self.writer.borrow_mut().waiting);
+        let kept = random_in(0..=waiting.len());
+        if kept < waiting.len() {
+            count("unsynced write lost", self.host, ((waiting.len() - kept) as u64, 0));
+        }
+        let mut callbacks = Vec::new();
+        for (position, (change, done)) in waiting.into_iter().enumerate() {
+            if let Change::Append(records) = &change {
+                self.writer.borrow_mut().unconfirmed.extend_from_slice(records);
+            }
+            if position < kept {
+                self.make_durable(change);
+            }
+            callbacks.push(done);
+        }
+        self.write_back();
+        self.files.close().unwrap();
+        callbacks
+    }
+
+    /// Writes the durable changes to the real log.
+    fn write_back(&self) {
+        let mut writer = self.writer.borrow_mut();
+        if writer.unwritten.is_empty() {
+            return;
+        }
+        for change in writer.unwritten.drain(..) {
+            let written = match change {
+                Change::Append(records) => self.files.append(records, Box::new(drop)),
+                Change::Vote(vote) => self.files.save_vote(vote),
+                Change::Truncate(index) => self.files.truncate_after(index),
+                Change::Purge(upto) => self.files.purge(upto),
+            };
+            written.unwrap();
+        }
+        // The position is set only after all other changes are written, so that its fate doesn't depend on how the
+        // writer thread groups them.
+        for committed in [self.files.state().committed, writer.synced_committed] {
+            let (sender, written) = std::sync::mpsc::channel();
+            self.files.save_committed(committed);
+            self.files.append(Vec::new(), Box::new(move |result| _ = sender.send(result))).unwrap();
+            written.recv().unwrap().unwrap();
+        }
+    }
+}
+
+/// Orders the votes of one disk.
+fn rank(vote: Vote) -> (u64, bool, Option<u64>) {
     (vote.term, vote.committed, vote.voted_for)
 }
 
-impl Disk {
-    pub(super) fn new(node: u64, host: u64) -> Self {
-        let membership = Mutex::new(DiskState { node_id: node, cluster_id: None, promise: None });
-        Self {
-            node,
-            host,
-            membership,
-            is_damaged: AtomicBool::new(false),
-            state: Mutex::default(),
-            work: Notify::new(),
-        }
-    }
+/// A node's handle to its [`Log`]. Unlike the log, it can be sent to other threads, although it never is.
+pub(super) struct SimulatedLog {
+    /// The position in [`World::logs`](super::world::World::logs).
+    number: usize,
+}
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap()
-    }
-
-    /// The cluster that the disk belongs to.
-    pub(super) fn cluster_id(&self) -> Option<u128> {
-        self.membership.lock().unwrap().cluster_id
-    }
-
-    /// Counts the start of a process.
-    pub(super) fn count_start(&self) {
-        self.state().starts += 1;
-    }
-
-    /// Number of processes that were started with the disk.
-    pub(super) fn starts(&self) -> u64 {
-        self.state().starts
-    }
-
-    /// Copies what would survive a power cut now. The identity never changes once the disk belongs to a cluster.
-    pub(super) fn copy(&self) -> DiskCopy {
-        let state = self.state();
-        DiskCopy { starts: state.starts, log: state.durable.clone(), snapshots: state.snapshots.clone() }
-    }
-
-    /// Puts an earlier copy back. No process may run.
-    pub(super) fn restore(&self, copy: DiskCopy) {
-        let mut state = self.state();
-        let durable: Vec<LogPos> = state.durable.records.values().map(|record| record.pos).collect();
-        state.rolled_back.extend(durable);
-        (state.starts, state.promised_vote, state.snapshots) = (copy.starts, copy.log.vote, copy.snapshots);
-        (state.visible, state.durable) = (copy.log.clone(), copy.log);
-    }
-
-    /// Reads the log as its users see it.
-    pub(super) fn log<T>(&self, read: impl FnOnce(&LogContent) -> T) -> T {
-        read(&self.state().visible)
-    }
-
-    /// True when this position would survive a power cut now, in the log or in a snapshot, or did until the disk was rolled back: the
-    /// leader may apply an entry just after that.
-    pub(super) fn has_durable(&self, pos: LogPos) -> bool {
-        let state = self.state();
-        let is_logged = state.durable.records.get(&pos.index).is_some_and(|record| record.pos == pos);
-        let is_purged = state.durable.purged.is_some_and(|purged| purged.index >= pos.index);
-        let was_logged = state.rolled_back.contains(&pos);
-        is_logged || is_purged || was_logged || state.snapshots.iter().any(|snapshot| snapshot.last() >= pos.index)
-    }
-
-    pub(super) fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<LogRecord>> {
-        let mut bytes = 0;
-        let mut state = self.state();
-        if std::mem::take(&mut state.fails_read) {
-            state.failure = Some(LogFailure::Broken);
-            return Err(error(LogFailure::Broken));
-        }
-        let mut records = Vec::new();
-        for record in state.visible.records.range(range).map(|(_, record)| record) {
-            records.push(record.clone());
-            bytes += record.body.len();
-            if bytes >= max_bytes {
-                break;
-            }
-        }
-        Ok(records)
-    }
-
-    /// Makes a change that is visible at once. Calls `done` when it is durable or the log has ended. After an error the
-    /// change was not made.
-    pub(super) fn write(&self, world: &World, opening: u64, change: Change, done: Done) -> io::Result<()> {
-        let mut state = self.state();
-        if let Some(failure) = state.failure {
-            return Err(error(failure));
-        }
-        if state.opening != opening {
-            return Err(io::Error::other("the log was closed"));
-        }
-        let removed = state.visible.apply(&change);
-        let detail = state.visible.last().map_or((0, 0), |pos| (pos.term, pos.index));
-        match &change {
-            Change::Append(_) => world.trace("append", self.node, detail),
-            Change::Vote(vote) => world.trace("vote", self.node, (vote.term, vote.voted_for.unwrap_or(0))),
-            Change::Truncate(_) if removed > 0 => world.count("truncation", self.node, detail),
-            Change::Truncate(_) => {}
-            Change::Purge(upto) => world.count("purge", self.node, (upto.term, upto.index)),
-        }
-        if matches!(change, Change::Append(_)) && world.options.bug == PlantedBug::AcknowledgeBeforeSync {
-            state.waiting.push_back((change, None));
-            drop(state);
-            done(Ok(()));
-        } else {
-            state.waiting.push_back((change, Some(done)));
-            drop(state);
-        }
-        self.work.notify_one();
-        Ok(())
-    }
-
-    /// Makes a change and waits until it is durable.
-    pub(super) async fn write_through(&self, world: &World, opening: u64, change: Change) -> io::Result<()> {
-        if let Change::Vote(vote) = change {
-            let last = self.state().promised_vote;
-            let rises = last.is_none_or(|last| rank(&last) <= rank(&vote)) || !world.options.checks_disks;
-            world.check(Invariant::Vote, rises, || format!("node {} saves {vote:?} after {last:?}", self.node));
-            if world.options.bug == PlantedBug::VoteNotPersisted {
-                let mut state = self.state();
-                state.visible.vote = Some(vote);
-                state.promised_vote = Some(vote);
-                return Ok(());
-            }
-        }
-        let vote = match &change {
-            Change::Vote(vote) => Some(*vote),
-            _ => None,
-        };
-        let (send, receive) = oneshot::channel();
-        self.write(world, opening, change, Box::new(move |synced| drop(send.send(synced))))?;
-        // The sender is dropped only in a power cut, which drops this task as well.
-        receive.await.unwrap_or(Ok(()))?;
-        if vote.is_some() {
-            self.state().promised_vote = vote;
-        }
-        Ok(())
-    }
-
-    /// Saves the committed position. Durable with the next change.
-    pub(super) fn save_committed(&self, pos: Option<LogPos>) {
-        self.state().visible.committed = pos;
-    }
-
-    /// Makes waiting changes durable, a group at a time, until the log ends.
-    pub(super) async fn write_changes(self: Arc<Self>, world: Arc<World>) {
-        loop {
-            let count = self.state().waiting.len();
-            if count == 0 {
-                self.work.notified().await;
-                continue;
-            }
-            self.sync_log(&world).await;
-            if let Some(failure) = self.sync_failure(&world) {
-                self.end_log(&world, failure);
-                continue;
-            }
-            let done: Vec<Done> = {
-                let mut state = self.state();
-                let count = count.min(state.waiting.len());
-                let group: Vec<_> = state.waiting.drain(..count).collect();
-                group.iter().for_each(|(change, _)| _ = state.durable.apply(change));
-                // Never beyond the last record.
-                if state.visible.committed.map(|pos| pos.index) <= state.durable.last().map(|pos| pos.index) {
-                    state.durable.committed = state.visible.committed;
-                }
-                group.into_iter().filter_map(|(_, done)| done).collect()
-            };
-            done.into_iter().for_each(|done| done(Ok(())));
-        }
-    }
-
-    /// Why the sync that was just made failed, if it did.
-    fn sync_failure(&self, world: &World) -> Option<LogFailure> {
-        let mut state = self.state();
-        if !std::mem::take(&mut state.fails_sync) {
-            return state.is_full.then_some(LogFailure::Full);
-        }
-        if world.options.bug != PlantedBug::FailedSyncIgnored {
-            return Some(LogFailure::Broken);
-        }
-        // The planted bug: the sync is repeated and succeeds, without the data that the failed one lost.
-        let done: Vec<_> = state.waiting.drain(..).filter_map(|(_, done)| done).collect();
-        drop(state);
-        done.into_iter().for_each(|done| done(Ok(())));
-        None
-    }
-
-    /// Ends the log: reports the failure for all waiting changes, of which a random part is on the disk.
-    fn end_log(&self, world: &World, failure: LogFailure) {
-        world.count(if failure == LogFailure::Full { "disk full" } else { "failed sync" }, self.node, (0, 0));
-        let mut state = self.state();
-        state.failure = Some(failure);
-        state.unsaved = state.waiting.iter().flat_map(|(change, _)| change.records()).cloned().collect();
-        let done: Vec<_> = self.persist_some(world, &mut state).into_iter().filter_map(|(_, done)| done).collect();
-        drop(state);
-        done.into_iter().for_each(|done| done(Err(error(failure))));
-    }
-
-    /// Why the log has ended, if it has.
-    pub(super) fn failure(&self) -> Option<LogFailure> {
-        self.state().failure
-    }
-
-    /// The number of the present opening of the log.
-    pub(super) fn opening(&self) -> u64 {
-        self.state().opening
-    }
-
-    /// Fills the disk up, or makes space again.
-    pub(super) fn set_full(&self, is_full: bool) {
-        self.state().is_full = is_full;
-    }
-
-    /// Makes the next sync fail.
-    pub(super) fn fail_sync(&self) {
-        self.state().fails_sync = true;
-    }
-
-    /// Makes the next read fail.
-    pub(super) fn fail_read(&self) {
-        self.state().fails_read = true;
-    }
-
-    /// Opens a log again that ended because the disk was full. Returns the records that were appended and never reported
-    /// as durable; `None` while the disk is still full.
-    pub(super) fn reopen(&self) -> Option<Vec<LogRecord>> {
-        let mut state = self.state();
-        if state.is_full {
-            return None;
-        }
-        state.visible = state.durable.clone();
-        state.failure = None;
-        state.opening += 1;
-        Some(std::mem::take(&mut state.unsaved))
-    }
-
-    /// Makes a change durable at once. For a log that was opened again and has no users yet.
-    pub(super) fn change_at_once(&self, change: &Change) {
-        let mut state = self.state();
-        state.visible.apply(change);
-        state.durable.apply(change);
-    }
-
-    /// Waits as long as one sync takes.
-    async fn sync(&self, world: &World) {
-        let stalled_until = self.state().stalled_until;
-        if stalled_until > executor::now() {
-            executor::sleep_until(stalled_until).await;
-        }
-        executor::sleep(executor::random_duration(world.parameters.sync / 4, world.parameters.sync * 2)).await;
-    }
-
-    /// Waits for a sync of the log, and measures it.
-    async fn sync_log(&self, world: &World) {
-        let began = executor::now();
-        self.state().syncing_since = Some(began);
-        let extra_sync_time = self.state().extra_sync_time;
-        executor::sleep(extra_sync_time).await;
-        self.sync(world).await;
-        let mut state = self.state();
-        state.syncing_since = None;
-        state.last_sync_times = [executor::now() - began, state.last_sync_times[0]];
-    }
-
-    /// Returns the latency of the log, as the product's store measures it.
-    pub(super) fn latency(&self) -> DiskLatency {
-        let state = self.state();
-        let pending = state.syncing_since.map_or(Duration::ZERO, |since| executor::now() - since);
-        DiskLatency { pending, usual: state.last_sync_times[0].min(state.last_sync_times[1]) }
-    }
-
-    /// Makes each further sync of the log take longer.
-    pub(super) fn slow_down(&self, extra_sync_time: Duration) {
-        self.state().extra_sync_time = extra_sync_time;
-    }
-
-    /// Lets no sync finish for this long.
-    pub(super) fn stall(&self, duration: Duration) {
-        self.state().stalled_until = executor::now() + duration;
-    }
-
-    /// Stores a snapshot durably.
-    pub(super) async fn save_snapshot(&self, world: &World, snapshot: Arc<StoredSnapshot>) -> io::Result<()> {
-        self.sync(world).await;
-        let mut state = self.state();
-        if state.is_full {
-            world.count("snapshot on a full disk", self.node, (snapshot.last(), 0));
-            return Err(error(LogFailure::Full));
-        }
-        state.snapshots.push(snapshot);
-        state.snapshots.sort_by_key(|snapshot| Reverse(snapshot.last()));
-        state.snapshots.truncate(KEPT_SNAPSHOTS);
-        Ok(())
-    }
-
-    /// Drops the snapshots of other clusters, which an interrupted recovery leaves.
-    pub(super) fn drop_foreign_snapshots(&self) {
-        let cluster_id = self.cluster_id();
-        self.state().snapshots.retain(|snapshot| Some(snapshot.manifest.cluster_id) == cluster_id);
-    }
-
-    /// The stored snapshots, the latest first.
-    pub(super) fn snapshots(&self) -> Vec<Arc<StoredSnapshot>> {
-        self.state().snapshots.clone()
-    }
-
-    /// Loses a random last part of the changes that were not synced. Called when the power fails, and when the process ends
-    /// after a disk failure.
-    pub(super) fn lose_unsynced(&self, world: &World) {
-        let mut state = self.state();
-        let lost = self.persist_some(world, &mut state);
-        drop(lost);
-        state.visible = state.durable.clone();
-        state.opening += 1;
-        state.syncing_since = None;
-        state.last_sync_times = [Duration::ZERO; 2];
-        (state.stalled_until, state.unsaved) = (Duration::ZERO, Vec::new());
-        (state.is_full, state.fails_sync, state.fails_read, state.failure) = (false, false, false, None);
-    }
-
-    /// Makes a random first part of the waiting changes durable, and perhaps a part of the append after them. Returns all
-    /// waiting changes.
-    fn persist_some(&self, world: &World, state: &mut State) -> Vec<(Change, Option<Done>)> {
-        let waiting: Vec<_> = state.waiting.drain(..).collect();
-        let kept = executor::random(|rng| rng.random_range(0..=waiting.len()));
-        for (at, (change, _)) in waiting.iter().enumerate() {
-            match change {
-                _ if at < kept => {
-                    state.durable.apply(change);
-                }
-                Change::Append(records) if at == kept && records.len() > 1 => {
-                    let whole = executor::random(|rng| rng.random_range(0..records.len()));
-                    state.durable.apply(&Change::Append(records[..whole].to_vec()));
-                    world.count("torn append", self.node, (whole as u64, records.len() as u64));
-                }
-                _ => break,
-            }
-        }
-        if kept < waiting.len() {
-            world.count("unsynced write lost", self.node, ((waiting.len() - kept) as u64, 0));
-        }
-        waiting
-    }
-
-    /// Checks at a start that nothing is lost that was reported as durable.
-    pub(super) fn check(&self, world: &World) {
-        let state = self.state();
-        let (found, promised) = (state.durable.vote, state.promised_vote);
-        if world.options.checks_disks {
-            let is_kept = promised.is_none_or(|promised| found.is_some_and(|found| rank(&found) >= rank(&promised)));
-            world.check(Invariant::Vote, is_kept, || {
-                format!("node {} starts with the vote {found:?}, after {promised:?} was durable", self.node)
+impl SimulatedLog {
+    /// Continues a log of the current process in memory. Checks that the log has kept its vote.
+    pub(super) fn open(files: FileLog) -> Self {
+        let world = world();
+        let process = Process::current();
+        let host = process.host.number;
+        let disk = &process.host.disk;
+        let node_id = disk.identity().unwrap().node_id;
+        let state = files.state();
+        let records = files.read(0..u64::MAX, usize::MAX).unwrap();
+        if world.options.checks_disks && disk.rolled_back_id.get() != Some(node_id) {
+            let saved = world.durable.borrow().votes.get(&node_id).copied();
+            check(Invariant::Vote, state.vote.map(rank) >= saved.map(rank), || {
+                format!("host {host} starts with the vote {:?}, after {saved:?} was durable", state.vote)
             });
         }
-        let purged = state.durable.purged.map_or(0, |pos| pos.index);
-        let snapshot = state.snapshots.first().map_or(0, |snapshot| snapshot.last());
-        world.check(Invariant::Positions, purged <= snapshot, || {
-            format!("node {}: the log is purged up to {purged}, the latest snapshot is of {snapshot}", self.node)
+        if process.node().is_some() {
+            count("log opened again", host, (0, 0));
+        }
+        let log = Rc::new(Log {
+            host,
+            node_id,
+            files,
+            state: Cell::new(state),
+            records: RefCell::new(records.into_iter().map(|record| (record.pos.index, record)).collect()),
+            writer: RefCell::new(Writer { synced_committed: state.committed, ..Writer::default() }),
+            has_work: Notify::new(),
+            error: RefCell::default(),
         });
+        disk.log.replace(Some(log.clone()));
+        executor::spawn(log.clone().run_writer(process));
+        let mut logs = world.logs.borrow_mut();
+        logs.push(log);
+        Self { number: logs.len() - 1 }
     }
+
+    fn log(&self) -> Rc<Log> {
+        world().logs.borrow()[self.number].clone()
+    }
+
+    fn open_log(&self) -> Result<Rc<Log>, LogError> {
+        let log = self.log();
+        log.check_open()?;
+        Ok(log)
+    }
+}
+
+impl LogStore for SimulatedLog {
+    fn state(&self) -> LogState {
+        self.log().state()
+    }
+
+    fn append(&self, mut records: Vec<LogRecord>, mut done: OnDurable) -> Result<(), LogError> {
+        let log = self.open_log()?;
+        let bug = world().options.bug;
+        for record in &mut records {
+            if bug == PlantedBug::NewSessionPerRetry {
+                give_new_sessions(record);
+            }
+            let last = log.state().last;
+            check(Invariant::Positions, last.is_none_or(|last| record.pos.index == last.index + 1), || {
+                format!("host {} appends {:?} after {last:?}", log.host, record.pos)
+            });
+            trace("append", log.host, (record.pos.term, record.pos.index));
+            if let Some(membership) = super::checker::membership_of(record) {
+                world().durable.borrow_mut().memberships.insert(record.pos, membership);
+            }
+            log.state.update(|state| LogState { last: Some(record.pos), ..state });
+            log.records.borrow_mut().insert(record.pos.index, record.clone());
+        }
+        if bug == PlantedBug::AcknowledgeBeforeSync {
+            std::mem::replace(&mut done, Box::new(drop))(Ok(()));
+        }
+        log.enqueue(Change::Append(records), done);
+        Ok(())
+    }
+
+    fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<LogRecord>, LogError> {
+        let log = self.open_log()?;
+        if Process::current().host.disk.faults.fails_next_read.take() {
+            log.fail(FailureKind::Io, "failed read");
+        }
+        log.check_open()?;
+        Ok(read_records(&log, range, max_bytes))
+    }
+
+    fn read_from_memory(&self, range: Range<u64>, max_bytes: usize) -> Option<Vec<LogRecord>> {
+        let log = self.open_log().ok()?;
+        chance(0.9).then(|| read_records(&log, range, max_bytes))
+    }
+
+    fn save_vote(&self, vote: Vote) -> Result<(), LogError> {
+        let log = self.open_log()?;
+        trace("vote", log.host, (vote.term, vote.voted_for.unwrap_or(0)));
+        let last = log.state().vote;
+        // A leader that restarts withdraws the `committed` flag of its own vote.
+        let is_same_choice = last.is_some_and(|last| last.term == vote.term && last.voted_for == vote.voted_for);
+        check(Invariant::Vote, is_same_choice || last.map(rank) <= Some(rank(vote)), || {
+            format!("host {} saves {vote:?} after {last:?}", log.host)
+        });
+        if let Some(leader) = vote.voted_for.filter(|_| vote.committed) {
+            Process::current().checker().borrow_mut().leads(vote.term, leader);
+        }
+        log.enqueue_awaited(Change::Vote(vote));
+        Ok(())
+    }
+
+    fn save_committed(&self, committed: Option<LogPos>) {
+        self.log().state.update(|state| LogState { committed, ..state });
+    }
+
+    fn truncate_after(&self, index: Option<u64>) -> Result<(), LogError> {
+        let log = self.open_log()?;
+        let removed = log.records.borrow_mut().split_off(&index.map_or(0, |index| index + 1));
+        let Some(first_removed) = removed.keys().next().copied() else { return Ok(()) };
+        count("truncation", log.host, (first_removed, 0));
+        let state = log.state();
+        check(Invariant::KeepsCommitted, state.committed.is_none_or(|pos| pos.index < first_removed), || {
+            format!("host {} deletes the entries from {first_removed} on, after {:?}", log.host, state.committed)
+        });
+        let last = log.records.borrow().values().next_back().map(|record| record.pos).or(state.purged);
+        log.state.set(LogState { last, ..state });
+        log.enqueue_awaited(Change::Truncate(index));
+        Ok(())
+    }
+
+    fn purge(&self, upto: LogPos) -> Result<(), LogError> {
+        let log = self.open_log()?;
+        let state = log.state();
+        if state.purged.is_some_and(|purged| purged.index >= upto.index) {
+            return Ok(());
+        }
+        count("purge", log.host, (upto.term, upto.index));
+        log.records.borrow_mut().retain(|index, _| *index > upto.index);
+        let last = if log.records.borrow().is_empty() { Some(upto) } else { state.last };
+        log.state.set(LogState { purged: Some(upto), last, ..state });
+        log.enqueue_awaited(Change::Purge(upto));
+        Ok(())
+    }
+
+    fn pending_records(&self) -> Vec<LogRecord> {
+        self.log().writer.borrow().unconfirmed.clone()
+    }
+
+    fn close(&self) -> Result<(), LogError> {
+        let log = self.log();
+        if log.has_failed() {
+            return log.check_open();
+        }
+        let waiting = std::mem::take(&mut log.writer.borrow_mut().waiting);
+        for (change, done) in waiting {
+            log.make_durable(change);
+            done(Ok(()));
+        }
+        log.writer.borrow_mut().synced_committed = log.state().committed;
+        log.end(LogError::Closed);
+        Ok(())
+    }
+
+    fn stats(&self) -> LogStats {
+        let log = self.log();
+        let writer = log.writer.borrow();
+        let writing_for = writer.syncing_since.map(|since| since.elapsed());
+        LogStats { writing_for, write_time: writer.last_sync_times.into_iter().min(), ..LogStats::default() }
+    }
+}
+
+/// Reads visible records. A read with a limit may return fewer, so that a follower catches up in several steps.
+fn read_records(log: &Log, range: Range<u64>, max_bytes: usize) -> Vec<LogRecord> {
+    let world = world();
+    let max_bytes = if max_bytes == usize::MAX { max_bytes } else { max_bytes.min(world.parameters.read_bytes) };
+    let mut records = Vec::new();
+    let mut bytes = 0;
+    for (_, record) in log.records.borrow().range(range.start..range.end.max(range.start)) {
+        let mut record = record.clone();
+        if world.options.bug == PlantedBug::ClockInApply {
+            stamp_with_own_clock(&mut record);
+        }
+        bytes += record.body.len();
+        records.push(record);
+        if bytes >= max_bytes {
+            break;
+        }
+    }
+    records
+}
+
+/// Plants [`PlantedBug::ClockInApply`].
+fn stamp_with_own_clock(record: &mut LogRecord) {
+    let Ok(mut stamped) = entry_codec::decode_command(&record.body) else { return };
+    stamped.stamp_us = crate::runtime::wall_us();
+    record.body = entry_codec::encode_command(&stamped).unwrap();
+}
+
+/// Plants [`PlantedBug::NewSessionPerRetry`]. All nodes choose the same sessions.
+fn give_new_sessions(record: &mut LogRecord) {
+    let Ok(mut stamped) = entry_codec::decode_command(&record.body) else { return };
+    let Command::Deltas(batches) = &mut stamped.command else { return };
+    for (position, batch) in batches.iter_mut().enumerate() {
+        batch.session = u128::from(record.pos.index) << 64 | position as u128;
+    }
+    record.body = entry_codec::encode_command(&stamped).unwrap();
 }

@@ -1,48 +1,73 @@
-//! Single-threaded executor with simulated time and one seeded random number generator.
+//! Runs tasks on one thread, in an order that depends only on the seed.
 //!
-//! The next task to poll is drawn at random from those that are ready. When none is ready, time jumps to the next timer.
-//! Each task belongs to a group, and killing a group drops all of its tasks, as a power cut ends a process.
-//! [`crate::simulation::runtime`] adapts this to openraft's runtime trait.
+//! The next task is drawn at random from those that are ready. The order in which they were woken has no effect,
+//! because tokio's watch channels wake their waiters in an order that can't be seeded. When no task is ready, tokio's
+//! paused clock jumps to the next timer.
+//!
+//! Each task belongs to a *group*. Killing a group drops its tasks, as the end of a process does.
 
-use futures::future::BoxFuture;
-use futures::task::{ArcWake, waker};
+use crate::runtime::panic_message;
+use futures::future::LocalBoxFuture;
+use futures::task::{ArcWake, AtomicWaker, waker};
+use parking_lot::Mutex;
+use rand::distr::uniform::{SampleRange, SampleUniform};
 use rand::rngs::SmallRng;
-use rand::{Rng, RngExt, SeedableRng};
-use std::any::Any;
+use rand::{RngExt, SeedableRng};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
+use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
+use tokio::time::Instant;
 
-/// Group of the tasks that no crash ends.
-pub(super) const ROOT_GROUP: u32 = 0;
-/// Simulated time at the start of a run; above zero, so that subtracting a timeout from it doesn't underflow.
-const ORIGIN: Duration = Duration::from_secs(86_400);
-/// Polls without progress of time after which a run counts as an endless loop.
+pub(super) type Group = u64;
+pub(super) type TaskId = u64;
+
+/// The group that is never killed.
+pub(super) const ROOT_GROUP: Group = 0;
+/// Number of polls without progress of time after which a run counts as an endless loop.
 const MAX_POLLS_AT_ONE_TIME: u64 = 2_000_000;
 
 struct Task {
-    group: u32,
+    group: Group,
     waker: Waker,
-    future: Option<BoxFuture<'static, ()>>,
+    /// `None` during a poll.
+    future: Option<LocalBoxFuture<'static, ()>>,
+}
+
+#[derive(Default)]
+struct ReadyTasks {
+    ids: Mutex<BTreeSet<TaskId>>,
+    /// Ends the executor's wait for a timer.
+    executor: AtomicWaker,
+}
+
+struct TaskWaker {
+    id: TaskId,
+    ready: Arc<ReadyTasks>,
+}
+
+impl ArcWake for TaskWaker {
+    fn wake_by_ref(this: &Arc<Self>) {
+        this.ready.ids.lock().insert(this.id);
+        this.ready.executor.wake();
+    }
 }
 
 struct Executor {
-    now: Cell<Duration>,
-    tasks: RefCell<BTreeMap<u64, Task>>,
-    dead: RefCell<BTreeSet<u32>>,
-    ready: Arc<Mutex<Vec<u64>>>,
-    timers: RefCell<BTreeMap<(Duration, u64), Waker>>,
+    started_at: Instant,
+    tasks: RefCell<BTreeMap<TaskId, Task>>,
+    ready: Arc<ReadyTasks>,
+    killed_groups: RefCell<BTreeSet<Group>>,
+    current_group: Cell<Group>,
+    /// The last id of a task or a group.
+    last_id: Cell<u64>,
     rng: RefCell<SmallRng>,
-    group: Cell<u32>,
-    last_task: Cell<u64>,
-    last_timer: Cell<u64>,
-    stopped: Cell<bool>,
+    is_stopped: Cell<bool>,
+    on_error: fn(&str),
 }
 
 thread_local! {
@@ -53,147 +78,143 @@ fn current() -> Rc<Executor> {
     CURRENT.with_borrow(Clone::clone).expect("no simulation runs on this thread")
 }
 
-struct Wake {
-    task: u64,
-    ready: Arc<Mutex<Vec<u64>>>,
+/// True if a simulation runs on this thread.
+pub(super) fn is_running() -> bool {
+    CURRENT.with_borrow(Option::is_some)
 }
 
-impl ArcWake for Wake {
-    fn wake_by_ref(this: &Arc<Self>) {
-        let mut ready = this.ready.lock().unwrap();
-        if !ready.contains(&this.task) {
-            ready.push(this.task);
-        }
-    }
-}
-
-/// Runs `main` and the tasks that it spawns until [`stop`] is called. The error is the message of a task's panic.
-pub(super) fn run(seed: u64, main: impl Future<Output = ()> + Send + 'static) -> Result<(), String> {
+/// Runs `main` and the tasks that it spawns until [`stop`] is called. `on_error` learns of each panic, in the
+/// group of its task, and of anything that keeps the run from going on.
+pub(super) fn run(seed: u64, on_error: fn(&str), main: impl Future<Output = ()> + 'static) {
+    let timers = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    let _timers_entered = timers.enter();
     let executor = Rc::new(Executor {
-        now: Cell::new(ORIGIN),
+        started_at: Instant::now(),
         tasks: RefCell::default(),
-        dead: RefCell::default(),
         ready: Arc::default(),
-        timers: RefCell::default(),
+        killed_groups: RefCell::default(),
+        current_group: Cell::new(ROOT_GROUP),
+        last_id: Cell::new(ROOT_GROUP),
         rng: RefCell::new(SmallRng::seed_from_u64(seed)),
-        group: Cell::new(ROOT_GROUP),
-        last_task: Cell::new(0),
-        last_timer: Cell::new(0),
-        stopped: Cell::new(false),
+        is_stopped: Cell::new(false),
+        on_error,
     });
     CURRENT.set(Some(executor.clone()));
     spawn(main);
-    let outcome = executor.run_tasks();
-    // Dropped while this executor is still the current one, because dropping a `Sleep` removes its timer.
-    let left = executor.tasks.take();
-    drop(left);
+    let mut polls = 0;
+    while !executor.is_stopped.get() {
+        if let Some(id) = executor.draw_ready_task() {
+            polls += 1;
+            poll_task(id);
+        } else {
+            polls = 0;
+            timers.block_on(executor.task_woken());
+        }
+        if polls == MAX_POLLS_AT_ONE_TIME {
+            on_error("an endless loop");
+            break;
+        }
+        if timers.metrics().num_alive_tasks() > 0 {
+            on_error("a task was spawned outside of the environment");
+            break;
+        }
+    }
+    // A dropped task may still use the executor, and spawn further tasks.
+    while !executor.tasks.borrow().is_empty() {
+        drop(executor.tasks.take());
+    }
     CURRENT.set(None);
-    outcome
 }
 
 impl Executor {
-    fn run_tasks(&self) -> Result<(), String> {
-        let mut polls = 0;
-        while !self.stopped.get() {
-            let Some(id) = self.next_task() else {
-                polls = 0;
-                self.advance_time();
-                continue;
-            };
-            polls += 1;
-            assert!(polls < MAX_POLLS_AT_ONE_TIME, "endless loop at simulated time {:?}", now());
-            let taken = self
-                .tasks
-                .borrow_mut()
-                .get_mut(&id)
-                .and_then(|task| Some((task.group, task.waker.clone(), task.future.take()?)));
-            let Some((group, waker, mut future)) = taken else { continue };
-            self.group.set(group);
-            let polled = catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(&mut Context::from_waker(&waker))));
-            match polled {
-                Err(panic) => return Err(panic_message(&*panic)),
-                Ok(Poll::Pending) => {
-                    if let Some(task) = self.tasks.borrow_mut().get_mut(&id) {
-                        task.future = Some(future);
-                        continue;
-                    }
-                    // Its group was killed while it ran.
-                    drop(future);
-                }
-                Ok(Poll::Ready(())) => {
-                    drop(future);
-                    let _done = self.tasks.borrow_mut().remove(&id);
-                }
-            }
-        }
-        Ok(())
+    fn draw_ready_task(&self) -> Option<TaskId> {
+        let mut ready = self.ready.ids.lock();
+        let position = if ready.len() > 1 { self.rng.borrow_mut().random_range(0..ready.len()) } else { 0 };
+        let id = *ready.iter().nth(position)?;
+        ready.take(&id)
     }
 
-    fn next_task(&self) -> Option<u64> {
-        let mut ready = self.ready.lock().unwrap();
-        let count = ready.len();
-        match count {
-            0 => None,
-            1 => ready.pop(),
-            _ => Some(ready.swap_remove(self.rng.borrow_mut().random_range(0..count))),
-        }
+    fn task_woken(&self) -> impl Future<Output = ()> {
+        poll_fn(|context| {
+            self.ready.executor.register(context.waker());
+            if self.ready.ids.lock().is_empty() { Poll::Pending } else { Poll::Ready(()) }
+        })
     }
 
-    fn advance_time(&self) {
-        let first = self.timers.borrow_mut().pop_first();
-        let ((due, _), waker) = first.expect("deadlock: no task is ready and no timer is set");
-        self.now.set(self.now.get().max(due));
-        waker.wake();
+    fn new_id(&self) -> u64 {
+        self.last_id.update(|id| id + 1);
+        self.last_id.get()
     }
 }
 
-fn panic_message(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("panic without a message").to_owned()
-}
+/// Polls a task once, unless it has ended.
+pub(super) fn poll_task(id: TaskId) {
+    let executor = current();
+    let mut tasks = executor.tasks.borrow_mut();
+    let Some(task) = tasks.get_mut(&id) else { return };
+    let mut future = task.future.take().expect("a task polls itself");
+    let waker = task.waker.clone();
+    let outer_group = executor.current_group.replace(task.group);
+    drop(tasks);
 
-/// The simulated time.
-pub(super) fn now() -> Duration {
-    CURRENT.with_borrow(|executor| executor.as_ref().map_or(ORIGIN, |executor| executor.now.get()))
+    let polled = catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(&mut Context::from_waker(&waker))));
+    if let Err(panic) = &polled {
+        (executor.on_error)(&format!("a task panicked: {}", panic_message(&**panic)));
+    }
+    executor.current_group.set(outer_group);
+    let mut tasks = executor.tasks.borrow_mut();
+    // The task is gone if it has killed its own group.
+    match (polled, tasks.get_mut(&id)) {
+        (Ok(Poll::Pending), Some(task)) => task.future = Some(future),
+        _ => {
+            tasks.remove(&id);
+            drop(tasks);
+            drop(future);
+        }
+    }
 }
 
 /// Simulated time since the start of the run.
 pub(super) fn elapsed() -> Duration {
-    now() - ORIGIN
+    current().started_at.elapsed()
 }
 
 /// Ends the run when the current task yields.
 pub(super) fn stop() {
-    current().stopped.set(true);
+    current().is_stopped.set(true);
 }
 
-/// Spawns a task in the group of the current task.
-pub(super) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
-    spawn_in(current().group.get(), task);
+pub(super) fn new_group() -> Group {
+    current().new_id()
+}
+
+/// The group of the task that is being polled.
+pub(super) fn current_group() -> Group {
+    current().current_group.get()
+}
+
+/// Spawns a task in the current group.
+pub(super) fn spawn(task: impl Future<Output = ()> + 'static) -> TaskId {
+    spawn_in(current_group(), task)
 }
 
 /// Spawns a task in a group. Drops it at once if that group was killed.
-pub(super) fn spawn_in(group: u32, task: impl Future<Output = ()> + Send + 'static) {
+pub(super) fn spawn_in(group: Group, task: impl Future<Output = ()> + 'static) -> TaskId {
     let executor = current();
-    if executor.dead.borrow().contains(&group) {
-        return;
+    let id = executor.new_id();
+    if !executor.killed_groups.borrow().contains(&group) {
+        let waker = waker(Arc::new(TaskWaker { id, ready: executor.ready.clone() }));
+        waker.wake_by_ref();
+        executor.tasks.borrow_mut().insert(id, Task { group, waker, future: Some(Box::pin(task)) });
     }
-    let id = executor.last_task.get() + 1;
-    executor.last_task.set(id);
-    let waker = waker(Arc::new(Wake { task: id, ready: executor.ready.clone() }));
-    executor.tasks.borrow_mut().insert(id, Task { group, waker, future: Some(Box::pin(task)) });
-    executor.ready.lock().unwrap().push(id);
+    id
 }
 
-/// Drops all tasks of a group; nothing can be spawned in it afterwards.
-pub(super) fn kill(group: u32) {
+/// Drops all tasks of a group. Nothing can be spawned in it afterwards.
+pub(super) fn kill(group: Group) {
     let executor = current();
-    executor.dead.borrow_mut().insert(group);
-    let killed: Vec<Task> = {
-        let mut tasks = executor.tasks.borrow_mut();
-        let ids: Vec<u64> = tasks.iter().filter(|(_, task)| task.group == group).map(|(id, _)| *id).collect();
-        ids.iter().filter_map(|id| tasks.remove(id)).collect()
-    };
+    executor.killed_groups.borrow_mut().insert(group);
+    let killed: Vec<_> = executor.tasks.borrow_mut().extract_if(.., |_, task| task.group == group).collect();
     drop(killed);
 }
 
@@ -202,71 +223,30 @@ pub(super) fn random<T>(draw: impl FnOnce(&mut SmallRng) -> T) -> T {
     draw(&mut current().rng.borrow_mut())
 }
 
-/// True with this probability.
-pub(super) fn random_bool(probability: f64) -> bool {
+/// Returns a random value of a range.
+pub(super) fn random_in<T: SampleUniform>(range: impl SampleRange<T>) -> T {
+    random(|rng| rng.random_range(range))
+}
+
+/// Returns true with this probability.
+pub(super) fn chance(probability: f64) -> bool {
     random(|rng| rng.random_bool(probability))
 }
 
-/// A new random number generator, seeded from that of the run.
-pub(super) fn new_rng<R: SeedableRng>() -> R {
-    R::seed_from_u64(random(Rng::next_u64))
+/// Returns a random element. There must be one.
+pub(super) fn pick<T: Clone>(choices: &(impl AsRef<[T]> + ?Sized)) -> T {
+    let choices = choices.as_ref();
+    choices[random_in(0..choices.len())].clone()
 }
 
-/// A random duration between two, in whole microseconds.
-pub(super) fn random_duration(from: Duration, to: Duration) -> Duration {
-    let micros = |d: Duration| u64::try_from(d.as_micros()).unwrap();
-    Duration::from_micros(random(|rng| rng.random_range(micros(from)..=micros(to))))
+/// Waits for a random number of milliseconds.
+pub(super) async fn pause_ms(range: impl SampleRange<u64>) {
+    tokio::time::sleep(Duration::from_millis(random_in(range))).await;
 }
 
-/// Waits for a duration.
-pub(super) fn sleep(duration: Duration) -> Sleep {
-    sleep_until(now() + duration)
-}
-
-/// Waits until a simulated time.
-pub(super) fn sleep_until(due: Duration) -> Sleep {
-    Sleep { due, timer: None }
-}
-
-/// Future of [`sleep`]. Removes its timer when it is dropped.
-pub(crate) struct Sleep {
-    due: Duration,
-    timer: Option<u64>,
-}
-
-impl Future for Sleep {
-    type Output = ();
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        let executor = current();
-        if executor.now.get() >= self.due {
-            return Poll::Ready(());
-        }
-        let timer = self.timer.unwrap_or_else(|| {
-            executor.last_timer.set(executor.last_timer.get() + 1);
-            executor.last_timer.get()
-        });
-        self.timer = Some(timer);
-        executor.timers.borrow_mut().insert((self.due, timer), context.waker().clone());
-        Poll::Pending
-    }
-}
-
-impl Drop for Sleep {
-    fn drop(&mut self) {
-        if let Some(timer) = self.timer
-            && let Some(executor) = CURRENT.with_borrow(Clone::clone)
-        {
-            executor.timers.borrow_mut().remove(&(self.due, timer));
-        }
-    }
-}
-
-/// Runs a future; `None` if it takes longer than the limit.
-pub(super) async fn timeout<T>(limit: Duration, future: impl Future<Output = T>) -> Option<T> {
-    let future = std::pin::pin!(future);
-    match futures::future::select(future, sleep(limit)).await {
-        futures::future::Either::Left((value, _)) => Some(value),
-        futures::future::Either::Right(((), _)) => None,
+/// Waits until a condition holds, which is checked at an interval.
+pub(super) async fn wait_until(interval: Duration, holds: impl Fn() -> bool) {
+    while !holds() {
+        tokio::time::sleep(interval).await;
     }
 }

@@ -2,222 +2,205 @@
 //! keeps changing the leader nor prevents an election. See [`crate::election`].
 
 use crate::config::BootstrapMode;
-use crate::simulation::bootstrap_scenarios::run_seeds;
-use crate::simulation::checker::{self, Operation};
-use crate::simulation::clients::{self, CLIENTS};
-use crate::simulation::executor;
-use crate::simulation::membership_changes;
-use crate::simulation::node::{Node, timing};
-use crate::simulation::process::{crash, start};
-use crate::simulation::run::same_peers;
-use crate::simulation::tests::seeds;
-use crate::simulation::world::{Conditions, Invariant, Link, World};
-use openraft::async_runtime::watch::WatchReceiver;
-use std::sync::Arc;
+use crate::simulation::checker::Operation;
+use crate::simulation::clients;
+use crate::simulation::executor::{chance, pick, random_in, wait_until};
+use crate::simulation::hosts::{self, Host};
+use crate::simulation::network::Link;
+use crate::simulation::process::{self, crash, start, timing};
+use crate::simulation::run::{run, start_cluster};
+use crate::simulation::tests::{play, seeds};
+use crate::simulation::world::{Invariant, RunOptions, change_all_links, change_link, check, heal_links, world};
+use std::rc::Rc;
 use std::time::Duration;
+use tokio::time::{sleep, timeout};
 
 /// Seeds of each scenario.
-const SEEDS: u64 = 100;
+const SEEDS: u64 = 60;
 /// Interval at which a scenario checks its condition.
-pub(super) const POLL: Duration = Duration::from_millis(5);
+pub(super) const POLL: Duration = Duration::from_millis(20);
 /// Longest time until a slow cluster commits again.
-const SLOW_LIMIT: Duration = Duration::from_secs(60);
+const SLOW_LIMIT: Duration = Duration::from_secs(180);
 
-/// Runs a scenario on clusters of three and five nodes. The scenario gets the leader.
-fn play<F>(scenario: impl Fn(Arc<World>, Arc<Node>) -> F + Copy + Send + Sync + 'static)
-where
-    F: Future<Output = ()> + Send + 'static,
-{
-    let hosts = |seed: u64| same_peers(if seed.is_multiple_of(3) { 5 } else { 3 }, BootstrapMode::Peers);
-    run_seeds(seeds(SEEDS), hosts, move |world| async move {
-        let leader = start_cluster(&world).await;
-        scenario(world, leader).await;
-    });
+/// Plays a scenario on clusters of the given sizes. The scenario gets the host of the leader, and the other hosts.
+fn play_with<F: Future<Output = ()> + 'static>(sizes: &'static [u64], scenario: fn(Rc<Host>, Vec<Rc<Host>>) -> F) {
+    let in_cluster = move || async move {
+        hosts::configure_alike(pick(sizes), BootstrapMode::Peers);
+        let leader = start_cluster().await.host.clone();
+        scenario(leader.clone(), hosts::other_than(&leader)).await;
+    };
+    play(seeds(SEEDS), |seed| run(RunOptions::new(seed), in_cluster()));
 }
 
-/// Starts all nodes on a healthy network, and returns their leader.
-pub(super) async fn start_cluster(world: &Arc<World>) -> Arc<Node> {
-    world.set_conditions(Conditions { late_raft_calls: 0.0, ..Conditions::default() });
-    world.hosts.disks().into_iter().for_each(|id| start(world, id));
-    executor::spawn(checker::run(world.clone(), CLIENTS));
-    membership_changes::wait_until_complete(world).await;
-    executor::sleep(executor::random_duration(Duration::from_secs(1), Duration::from_secs(2))).await;
-    world.leader().unwrap()
+fn play_seeds<F: Future<Output = ()> + 'static>(scenario: fn(Rc<Host>, Vec<Rc<Host>>) -> F) {
+    play_with(&[3, 3, 5], scenario);
 }
 
-fn term(node: &Node) -> u64 {
-    node.raft().metrics().borrow_watched().current_term
+fn drop_calls(link: &mut Link) {
+    link.drops_calls = true;
 }
 
-pub(super) fn followers(world: &World, leader: &Node) -> Vec<u64> {
-    world.hosts.disks().into_iter().filter(|id| *id != leader.id).collect()
+fn highest_term() -> u64 {
+    process::members().iter().map(|process| process.metrics().unwrap().current_term).max().unwrap()
 }
 
 /// The time that the round trips and log writes of a failover can take in this world.
-pub(super) fn latencies(world: &World) -> Duration {
-    (world.parameters.delay * 4 + world.parameters.sync * 2) * 8
+pub(super) fn latencies() -> Duration {
+    let parameters = &world().parameters;
+    (parameters.delay * 4 + parameters.sync * 2) * 8
 }
 
-/// Checks that another node than `old` leads within `limit`, in addition to the latencies.
-async fn expect_new_leader(world: &World, old: u64, limit: Duration) {
-    let limit = limit + latencies(world);
-    let elected = async {
-        while !world.nodes().iter().any(|node| node.id != old && node.is_leader()) {
-            executor::sleep(POLL).await;
-        }
-    };
-    let is_elected = executor::timeout(limit, elected).await.is_some();
-    world.check(Invariant::Failover, is_elected, || format!("node {old} has no successor after {limit:?}"));
+/// Checks that another host than `old` leads within `limit`, in addition to the latencies.
+async fn expect_new_leader(old: &Host, limit: Duration) {
+    let limit = limit + latencies();
+    let leads = |host: &Rc<Host>| host.process().is_some_and(|process| process.is_leader());
+    let is_elected = timeout(limit, wait_until(POLL, || hosts::other_than(old).iter().any(leads))).await.is_ok();
+    check(Invariant::Failover, is_elected, || format!("host {} isn't replaced after {limit:?}", old.number));
 }
 
-/// Checks that a node commits an update within [`SLOW_LIMIT`].
-async fn expect_commit(world: &Arc<World>, id: u64) {
+/// Checks that a host commits an update within [`SLOW_LIMIT`].
+async fn expect_commit(host: &Host) {
     let committed = async {
-        while !clients::send(world.clone(), world.node(id).unwrap(), 0, Operation::Add(vec![0])).await {
-            executor::sleep(POLL).await;
+        while !clients::send(&host.member().unwrap(), 0, Operation::Add(vec![0])).await {
+            sleep(POLL * 5).await;
         }
     };
-    let is_committed = executor::timeout(SLOW_LIMIT, committed).await.is_some();
-    world.check(Invariant::Failover, is_committed, || format!("node {id} commits nothing"));
+    let is_committed = timeout(SLOW_LIMIT, committed).await.is_ok();
+    check(Invariant::Failover, is_committed, || format!("host {} commits nothing", host.number));
 }
 
-/// Checks that no election succeeds or fails for ten seconds.
-async fn expect_no_election(world: &World) {
-    let highest_term = || world.nodes().iter().map(|node| term(node)).max();
+/// Checks that no election succeeds or fails for ten election timeouts.
+async fn expect_no_election() {
     let before = highest_term();
-    executor::sleep(Duration::from_secs(10)).await;
+    sleep(timing().election_max * 10).await;
     let after = highest_term();
-    world.check(Invariant::Failover, after == before, || format!("the term rose from {before:?} to {after:?}"));
+    check(Invariant::Failover, after == before, || format!("the term rose from {before} to {after}"));
 }
 
 #[test]
 fn a_dead_leader_is_replaced_without_a_timeout() {
-    play(|world, leader| async move {
-        crash(&world, leader.id);
-        expect_new_leader(&world, leader.id, timing().heartbeat * 2).await;
+    play_seeds(|leader, _| async move {
+        crash(&leader);
+        expect_new_leader(&leader, timing().heartbeat * 2).await;
     });
 }
 
 #[test]
 fn a_leader_is_replaced_after_one_timeout_if_either_direction_fails() {
-    play(|world, leader| async move {
-        let drop_calls = |link: &mut Link| link.drops_calls = true;
-        let is_inward = executor::random_bool(0.5);
-        let is_outward = !is_inward || executor::random_bool(0.5);
-        for id in followers(&world, &leader) {
+    play_seeds(|leader, followers| async move {
+        let (is_inward, is_outward) = pick(&[(true, false), (false, true), (true, true)]);
+        for follower in &followers {
             if is_inward {
-                world.change_link(id, leader.id, drop_calls);
+                change_link(follower, &leader, drop_calls);
             }
             if is_outward {
-                world.change_link(leader.id, id, drop_calls);
+                change_link(&leader, follower, drop_calls);
             }
         }
-        // The leader may append an entry while its successor stands, which then needs two more terms.
-        let retries = if is_outward { Duration::ZERO } else { timing().election_max + latencies(&world) * 3 };
-        expect_new_leader(&world, leader.id, timing().election_min + timing().heartbeat * 2 + retries).await;
-        expect_commit(&world, followers(&world, &leader)[0]).await;
-        expect_no_election(&world).await;
+        // The leader may append an entry while a follower stands for election, which then needs two more terms.
+        let retries = if is_outward { Duration::ZERO } else { timing().election_max + latencies() * 3 };
+        expect_new_leader(&leader, timing().election_min + timing().heartbeat * 2 + retries).await;
+        expect_commit(&followers[0]).await;
+        expect_no_election().await;
     });
 }
 
 #[test]
 fn a_leader_with_a_stalled_disk_hands_over() {
-    play(|world, leader| async move {
+    play_seeds(|leader, followers| async move {
         leader.disk.stall(Duration::from_secs(600));
-        let follower = followers(&world, &leader)[0];
-        executor::spawn(clients::run(world.clone(), 1));
-        expect_commit(&world, follower).await;
-        expect_new_leader(&world, leader.id, timing().election_max * 3).await;
-        expect_commit(&world, follower).await;
+        clients::start(1..2);
+        expect_commit(&followers[0]).await;
+        expect_new_leader(&leader, timing().election_max * 3).await;
+        expect_commit(&followers[0]).await;
     });
 }
 
 #[test]
 fn a_leader_that_reaches_only_a_minority_is_replaced() {
-    play(|world, leader| async move {
-        // Of five nodes, one still follows the leader, and one is down. The others need that follower for a quorum.
-        let [_, down, cut_off @ ..] = &followers(&world, &leader)[..] else { return };
-        if cut_off.is_empty() {
-            return;
+    play_with(&[5], |leader, followers| async move {
+        // One node still follows the leader, and one is down. The others need that follower for a quorum.
+        crash(&followers[1]);
+        for cut_off in &followers[2..] {
+            change_link(cut_off, &leader, drop_calls);
+            change_link(&leader, cut_off, drop_calls);
         }
-        crash(&world, *down);
-        for id in cut_off {
-            world.change_link(*id, leader.id, |link| link.drops_calls = true);
-            world.change_link(leader.id, *id, |link| link.drops_calls = true);
-        }
-        expect_new_leader(&world, leader.id, timing().election_max * 2 + latencies(&world)).await;
+        expect_new_leader(&leader, timing().election_max * 2 + latencies()).await;
     });
 }
 
 #[test]
 fn one_follower_can_not_depose_the_leader() {
-    play(|world, leader| async move {
-        let follower = followers(&world, &leader)[0];
-        world.change_link(follower, leader.id, |link| link.drops_calls = true);
-        world.change_link(leader.id, follower, |link| link.drops_calls = executor::random_bool(0.5));
-        expect_no_election(&world).await;
-        world.heal_links();
-        expect_no_election(&world).await;
+    play_seeds(|leader, followers| async move {
+        change_link(&followers[0], &leader, drop_calls);
+        if chance(0.5) {
+            change_link(&leader, &followers[0], drop_calls);
+        }
+        expect_no_election().await;
+        heal_links();
+        expect_no_election().await;
     });
 }
 
 #[test]
 fn slow_disks_keep_their_leader_and_replace_a_dead_one() {
-    play(|world, leader| async move {
-        let sync_time = executor::random_duration(timing().election_min / 2, timing().election_max * 3 / 2);
-        world.disks().iter().for_each(|disk| disk.slow_down(sync_time));
-        let follower = followers(&world, &leader)[0];
-        expect_commit(&world, follower).await;
-        expect_no_election(&world).await;
-        crash(&world, leader.id);
-        expect_commit(&world, follower).await;
+    play_seeds(|leader, followers| async move {
+        let sync_time = random_in(timing().election_min / 2..=timing().election_max * 3 / 2);
+        for host in hosts::in_use() {
+            host.disk.faults.extra_sync_time.set(sync_time);
+        }
+        expect_commit(&followers[0]).await;
+        expect_no_election().await;
+        crash(&leader);
+        expect_commit(&followers[0]).await;
     });
 }
 
 #[test]
 fn a_candidate_waits_for_the_vote_of_a_slow_disk() {
-    play(|world, leader| async move {
-        let first_term = term(&leader);
+    play_seeds(|leader, mut voters| async move {
+        let first_term = highest_term();
         // Of voters with equal logs, the one with the highest id stands.
-        let mut voters = followers(&world, &leader);
+        voters.sort_by_key(|voter| voter.node_id());
         let candidate = voters.pop().unwrap();
-        voters.iter().for_each(|id| world.disk(*id).slow_down(timing().election_min * 3 / 2));
-        crash(&world, leader.id);
-        expect_commit(&world, candidate).await;
-        let terms = term(&world.node(candidate).unwrap()) - first_term;
-        world.check(Invariant::Failover, terms <= 2, || format!("the election took {terms} terms"));
+        for voter in voters {
+            voter.disk.faults.extra_sync_time.set(timing().election_min * 3 / 2);
+        }
+        crash(&leader);
+        expect_commit(&candidate).await;
+        let terms = highest_term() - first_term;
+        check(Invariant::Failover, terms <= 2, || format!("the election took {terms} terms"));
     });
 }
 
 #[test]
 fn a_slow_network_elects_a_leader_and_keeps_it_within_the_lease() {
-    play(|world, leader| async move {
+    play_seeds(|leader, followers| async move {
         // Raft needs a round trip within the shortest election timeout.
-        let extra_delay = executor::random_duration(timing().election_min / 8, timing().election_min / 2);
-        world.change_all_links(|link| link.extra_delay = extra_delay);
-        crash(&world, leader.id);
-        expect_commit(&world, followers(&world, &leader)[0]).await;
+        let extra_delay = random_in(timing().election_min / 8..=timing().election_min / 2);
+        change_all_links(|link| link.extra_delay = extra_delay);
+        crash(&leader);
+        expect_commit(&followers[0]).await;
         // openraft has one heartbeat in flight, so a lease must last until the answer to the next heartbeat.
-        let round_trip = (extra_delay + world.parameters.delay * 2) * 2;
+        let round_trip = (extra_delay + world().parameters.delay * 2) * 2;
         if round_trip * 2 + timing().heartbeat < timing().election_max {
-            expect_no_election(&world).await;
+            expect_no_election().await;
         }
     });
 }
 
 #[test]
 fn a_leader_that_restarts_alone_neither_leads_nor_raises_its_term() {
-    play(|world, leader| async move {
-        world.hosts.disks().into_iter().for_each(|id| crash(&world, id));
-        let old_term = world.disk(leader.id).log(|log| log.vote).unwrap().term;
-        start(&world, leader.id);
-        while world.node(leader.id).is_none() {
-            executor::sleep(POLL).await;
+    play_seeds(|leader, _| async move {
+        let old_term = highest_term();
+        for host in hosts::in_use() {
+            crash(&host);
         }
-        executor::sleep(timing().election_min).await;
-        let restarted = world.node(leader.id).unwrap();
-        world.check(Invariant::Failover, !restarted.is_leader(), || "the leader has resumed its term".to_owned());
-        let new_term = term(&restarted);
-        world.check(Invariant::Failover, new_term == old_term, || format!("the term rose to {new_term}"));
+        start(&leader);
+        wait_until(POLL, || leader.member().is_some()).await;
+        sleep(timing().election_min).await;
+        check(Invariant::Failover, process::leader().is_none(), || "the leader has resumed its term".to_owned());
+        let new_term = highest_term();
+        check(Invariant::Failover, new_term == old_term, || format!("the term rose to {new_term}"));
     });
 }

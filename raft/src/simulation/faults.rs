@@ -1,165 +1,150 @@
-//! Random faults: power cuts of one node, some or all; partitions and slow links; disks that are slow, full or broken; a clock
-//! that jumps; unneeded leader transfers.
+//! Random faults: crashes of one node, some or all; partitions and slow links; disks that are slow, full or broken; a
+//! clock that jumps; a name server that is down; planned stops and needless transfers of the leadership.
 
-use crate::simulation::executor;
+use crate::simulation::executor::{self, ROOT_GROUP, chance, pause_ms, pick, random_in};
+use crate::simulation::hosts::{self, Host};
+use crate::simulation::network::Link;
 use crate::simulation::process::{self, crash_for};
-use crate::simulation::world::{Link, World};
-use rand::RngExt;
-use std::sync::Arc;
+use crate::simulation::world::{change_link, count, disconnect, heal_links, trace, world};
+use rand::seq::SliceRandom;
+use std::rc::Rc;
 use std::time::Duration;
+use tokio::time::{Instant, sleep};
 
-fn random_disk(world: &World) -> u64 {
-    let ids = world.hosts.disks();
-    ids[executor::random(|rng| rng.random_range(0..ids.len()))]
-}
+/// The longest durations of the faults that end by themselves.
+const FAULT_DURATIONS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(5), LONGEST_FAULT];
+pub(super) const LONGEST_FAULT: Duration = Duration::from_secs(12);
+/// The host whose wall clock jumps.
+const HOST_WITH_BAD_CLOCK: u64 = 2;
 
-/// Stalls the syncs of disks for a while, so that a power cut finds unsynced writes.
-async fn stall_before(world: &World, ids: &[u64]) {
-    ids.iter().copied().for_each(|id| world.disk(id).stall(Duration::from_secs(1)));
-    executor::sleep(executor::random_duration(Duration::from_millis(20), Duration::from_millis(300))).await;
+/// Stalls the syncs of hosts for a while, so that a crash finds unsynced writes.
+async fn let_writes_pile_up(hosts: &[Rc<Host>]) {
+    for host in hosts {
+        host.disk.stall(Duration::from_secs(3));
+    }
+    pause_ms(50..=900).await;
 }
 
 /// Cuts up to half of the hosts off from the others, in one direction or both.
-fn partition(world: &World) {
-    let hosts = world.hosts.numbers();
-    let most = hosts.len() as u64 / 2;
-    if most == 0 {
-        return;
-    }
-    let count = executor::random(|rng| rng.random_range(1..=most));
-    let mut apart: Vec<u64> = Vec::new();
-    while (apart.len() as u64) < count {
-        let host = hosts[executor::random(|rng| rng.random_range(0..hosts.len()))];
-        if !apart.contains(&host) {
-            apart.push(host);
-        }
-    }
-    let (inward, outward) = executor::random(|rng| match rng.random_range(0..4) {
-        0 => (true, false),
-        1 => (false, true),
-        _ => (true, true),
-    });
-    let drops_only_calls = executor::random_bool(0.25);
-    let cut = |link: &mut Link| match drops_only_calls {
-        true => link.drops_calls = true,
-        false => link.is_cut = true,
-    };
-    world.count("partition", apart[0], (count, u64::from(inward) * 2 + u64::from(outward)));
-    for inner in &apart {
-        for outer in hosts.iter().filter(|host| !apart.contains(host)) {
+fn partition() {
+    let mut hosts = hosts::in_use();
+    executor::random(|rng| hosts.shuffle(rng));
+    let (apart, others) = hosts.split_at(random_in(1..=hosts.len() / 2));
+    let (inward, outward) = pick(&[(true, false), (false, true), (true, true), (true, true)]);
+    let drops_only_calls = chance(0.25);
+    let cut = |link: &mut Link| if drops_only_calls { link.drops_calls = true } else { link.is_cut = true };
+    count("partition", apart[0].number, (apart.len() as u64, u64::from(inward) * 2 + u64::from(outward)));
+    for inner in apart {
+        for outer in others {
             if inward {
-                world.change_link(*outer, *inner, cut);
+                change_link(outer, inner, cut);
             }
             if outward {
-                world.change_link(*inner, *outer, cut);
+                change_link(inner, outer, cut);
             }
         }
     }
 }
 
-/// Fills a disk up for a while, or makes its next sync or read fail.
-fn disk_fault(world: &Arc<World>, longest: Duration) {
-    let id = random_disk(world);
-    let disk = world.disk(id);
-    match executor::random(|rng| rng.random_range(0..4)) {
-        0 => disk.fail_sync(),
-        1 => disk.fail_read(),
-        draw => {
-            disk.set_full(true);
-            // An append usually meets the full disk first, and ends the log before any snapshot is due.
-            if let Some(node) = world.node(id).filter(|_| draw == 2) {
-                executor::spawn_in(node.group, async move { _ = node.raft().trigger().snapshot().await });
-            }
-            let (world, full_for) = (world.clone(), executor::random_duration(Duration::from_millis(50), longest));
-            executor::spawn_in(executor::ROOT_GROUP, async move {
-                executor::sleep(full_for).await;
-                world.trace("disk no longer full", id, (0, 0));
-                disk.set_full(false);
+/// Fills a disk for a while, or makes its next sync or read fail.
+fn disk_fault(host: Rc<Host>, longest: Duration) {
+    let faults = &host.disk.faults;
+    match random_in(0..5) {
+        0 => faults.fails_next_sync.set(true),
+        1 => faults.fails_next_read.set(true),
+        _ => {
+            let (is_low, is_full) = pick(&[(true, false), (false, true), (true, true)]);
+            count("disk fills up", host.number, (is_low.into(), is_full.into()));
+            faults.is_low.set(is_low);
+            faults.is_full.set(is_full);
+            executor::spawn_in(ROOT_GROUP, async move {
+                sleep(random_in(Duration::ZERO..=longest)).await;
+                trace("disk has space again", host.number, (0, 0));
+                host.disk.faults.is_low.set(false);
+                host.disk.faults.is_full.set(false);
             });
         }
     }
 }
 
 /// Cuts off a leader and restarts all other nodes at once. A node that forgot its vote then votes again in the same term.
-fn isolate_leader_and_restart_others(world: &Arc<World>) {
-    let Some(leader) = world.leader() else { return };
-    world.count("leader isolated, others restarted", leader.id, (0, 0));
-    let host = world.host_of(leader.id);
-    for id in world.hosts.disks().into_iter().filter(|id| *id != leader.id) {
-        let other = world.host_of(id);
-        world.change_link(host, other, |link| link.is_cut = true);
-        world.change_link(other, host, |link| link.is_cut = true);
-        crash_for(world, id, Duration::from_millis(60));
+fn isolate_leader_and_restart_others() {
+    let Some(leader) = process::leader() else { return };
+    count("leader isolated, others restarted", leader.host.number, (0, 0));
+    for other in hosts::other_than(&leader.host) {
+        disconnect(&leader.host, &other);
+        crash_for(&other, Duration::from_millis(200));
     }
 }
 
-async fn random_fault(world: &Arc<World>) {
-    let longest = Duration::from_millis(executor::random(|rng| [300, 1_500, 4_000][rng.random_range(0..3)]));
-    if world.parameters.has_disk_faults && executor::random_bool(0.2) {
-        return disk_fault(world, longest);
+async fn random_fault() {
+    let longest = pick(&FAULT_DURATIONS);
+    let host = pick(&hosts::in_use());
+    if world().parameters.has_disk_faults && chance(0.2) {
+        return disk_fault(host, longest);
     }
-    match executor::random(|rng| rng.random_range(0..100)) {
-        0..25 => {
-            let leader = world.leader().filter(|_| executor::random_bool(0.6));
-            crash_for(world, leader.map_or_else(|| random_disk(world), |node| node.id), longest);
+    match random_in(0..100) {
+        0..22 => {
+            let leader = process::leader().filter(|_| chance(0.6));
+            crash_for(&leader.map_or(host, |leader| leader.host.clone()), longest);
         }
-        25..33 => {
-            world.count("power loss of all", 0, (0, 0));
-            let ids = world.hosts.disks();
-            if executor::random_bool(0.5) {
-                stall_before(world, &ids).await;
+        22..30 => {
+            count("crash of all", 0, (0, 0));
+            if chance(0.5) {
+                let_writes_pile_up(&hosts::in_use()).await;
             }
-            ids.into_iter().for_each(|id| crash_for(world, id, longest));
-        }
-        33..53 => partition(world),
-        53..68 => {
-            world.trace("links healed", 0, (0, 0));
-            world.heal_links();
-        }
-        68..76 => {
-            let (from, to) = (world.host_of(random_disk(world)), world.host_of(random_disk(world)));
-            world.count("slow link", from, (to, 0));
-            let extra_delay = executor::random_duration(Duration::from_millis(5), longest / 4);
-            world.change_link(from, to, |link| link.extra_delay = extra_delay);
-        }
-        76..82 => {
-            let id = random_disk(world);
-            world.count("disk stall", id, (0, 0));
-            world.disk(id).stall(executor::random_duration(Duration::from_millis(50), longest));
-            if executor::random_bool(0.5) {
-                stall_before(world, &[id]).await;
-                crash_for(world, id, longest);
+            for host in hosts::in_use() {
+                crash_for(&host, longest);
             }
         }
-        82..84 => isolate_leader_and_restart_others(world),
-        84..88 => {
-            let jump: i64 = executor::random(|rng| rng.random_range(-3_600_000_000..=3_600_000_000));
-            world.count("clock jump", world.parameters.bad_clock, (jump.unsigned_abs(), u64::from(jump > 0)));
-            world.jump_clock(world.parameters.bad_clock, jump);
+        30..48 => partition(),
+        48..65 => heal_links(),
+        65..72 => {
+            let other = pick(&hosts::in_use());
+            count("slow link", host.number, (other.number, 0));
+            let extra_delay = random_in(Duration::ZERO..=longest / 4);
+            change_link(&host, &other, |link| link.extra_delay = extra_delay);
+        }
+        72..75 => {
+            count("disk stall", host.number, (0, 0));
+            host.disk.stall(random_in(Duration::ZERO..=longest));
+        }
+        75..78 => {
+            let_writes_pile_up(std::slice::from_ref(&host)).await;
+            crash_for(&host, longest);
+        }
+        78..80 => isolate_leader_and_restart_others(),
+        80..84 => {
+            let jump_us: i64 = random_in(-3_600_000_000..=3_600_000_000);
+            count("clock jump", HOST_WITH_BAD_CLOCK, (jump_us.unsigned_abs(), u64::from(jump_us > 0)));
+            hosts::host(HOST_WITH_BAD_CLOCK).clock_offset_us.update(|offset_us| offset_us + jump_us);
+        }
+        84..87 => {
+            count("name server down", 0, (0, 0));
+            world().name_server_down_until.set(executor::elapsed() + longest);
+        }
+        87..92 => {
+            if let Some(process) = host.process() {
+                process.stop.notify_one();
+            }
         }
         _ => {
-            let to = random_disk(world);
-            if let Some(leader) = world.nodes().into_iter().find(|node| node.is_leader() && node.id != to) {
-                world.count("leader transfer", leader.id, (to, 0));
-                // Another task reports a Raft that has ended.
-                let _asked = leader.raft().trigger().transfer_leader(to).await;
-            }
+            let (Some(leader), Some(successor)) = (process::leader(), host.node_id()) else { return };
+            count("leader transfer", leader.host.number, (host.number, 0));
+            // The process reports a Raft instance that has ended.
+            _ = leader.raft().unwrap().trigger().transfer_leader(successor).await;
         }
     }
 }
 
-/// Causes random faults for as long as the parameters say, then ends all of them but the wrong clock.
-pub(super) async fn run(world: &Arc<World>) {
-    let end = executor::now() + world.parameters.faults;
-    let pace = Duration::from_millis(executor::random(|rng| [150, 500, 1_500][rng.random_range(0..3)]));
-    while executor::now() < end {
-        executor::sleep(executor::random_duration(pace / 4, pace * 2)).await;
-        random_fault(world).await;
+/// Causes random faults for up to half a minute. Then heals the links, and starts all nodes.
+pub(super) async fn run() {
+    let end = Instant::now() + Duration::from_secs(pick(&[8, 15, 25]));
+    let pace_ms = pick(&[500, 1_500, 4_000]);
+    while Instant::now() < end {
+        pause_ms(pace_ms / 4..=pace_ms * 2).await;
+        random_fault().await;
     }
-    world.heal_links();
-    for id in world.hosts.disks() {
-        world.disk(id).set_full(false);
-        process::start(world, id);
-    }
-    world.trace("faults over", 0, (0, 0));
+    heal_links();
+    process::start_all();
 }

@@ -1,104 +1,157 @@
-//! Hosts of a run: each has a name and a disk, which can be lost and replaced by an empty one, and starts its node with a
-//! peer list and a bootstrap mode.
+//! The hosts of a run. A host has a name, an IP address, a wall clock and a disk, and runs at most one process.
 
 use crate::config::{BootstrapMode, Peer};
-use crate::membership::bootstrap_decision::NodeIdentity;
-use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard};
+use crate::simulation::disk::Disk;
+use crate::simulation::executor::{self, ROOT_GROUP, pause_ms, pick, random_in};
+use crate::simulation::process::Process;
+use crate::simulation::world::{WALL_AT_START_US, count, world};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::rc::Rc;
 
-/// Most hosts of a run.
 pub(super) const MAX_HOSTS: u64 = 6;
+/// The node port of every host.
+pub(super) const PORT: u16 = 9091;
 
-/// A host, and how it starts its node.
+/// How a host starts its node.
 #[derive(Clone, Debug)]
-pub(super) struct Host {
-    /// The id of its present disk, which is also the id of its node.
-    pub(super) disk: u64,
-    /// The hosts in its peer list.
+pub(super) struct Flags {
+    /// The numbers of the hosts in `--peers`.
     pub(super) peers: Vec<u64>,
     pub(super) bootstrap: BootstrapMode,
 }
 
-/// All hosts, by their number.
-pub(super) struct Hosts(Mutex<BTreeMap<u64, Host>>);
-
-/// The name of a host.
-pub(super) fn name(host: u64) -> String {
-    format!("n{host}")
+pub(super) struct Host {
+    /// From 1 to [`MAX_HOSTS`].
+    pub(super) number: u64,
+    /// `None` while the host is no part of the cluster.
+    pub(super) flags: RefCell<Option<Flags>>,
+    pub(super) disk: Disk,
+    /// `None` while a host with changing addresses has no process.
+    pub(super) ip: Cell<Option<IpAddr>>,
+    /// The address that the name server has for this host.
+    pub(super) name_record: Cell<Option<IpAddr>>,
+    pub(super) clock_offset_us: Cell<i64>,
+    /// Drift of the wall clock, in parts per million.
+    clock_drift: i64,
+    pub(super) process: RefCell<Option<Rc<Process>>>,
+    /// The message with which the last process has ended, if an operator must act.
+    pub(super) last_error: RefCell<Option<String>>,
 }
 
-/// The host with this name.
-pub(super) fn by_name(name: &str) -> u64 {
-    name[1..].parse().unwrap()
+fn ip_address(number: u64) -> IpAddr {
+    IpAddr::from([10, 0, 0, number as u8])
 }
 
-impl Hosts {
-    /// Hosts 1 to n with disks 1 to n, of the given peer lists and modes.
-    pub(super) fn new(starts: Vec<(Vec<u64>, BootstrapMode)>) -> Self {
-        let hosts =
-            (1..).zip(starts).map(|(number, (peers, bootstrap))| (number, Host { disk: number, peers, bootstrap }));
-        Self(Mutex::new(hosts.collect()))
-    }
-
-    fn hosts(&self) -> MutexGuard<'_, BTreeMap<u64, Host>> {
-        self.0.lock().unwrap()
-    }
-
-    /// The numbers of all hosts.
-    pub(super) fn numbers(&self) -> Vec<u64> {
-        self.hosts().keys().copied().collect()
-    }
-
-    /// The ids of the disks that the hosts have now.
-    pub(super) fn disks(&self) -> Vec<u64> {
-        self.hosts().values().map(|host| host.disk).collect()
-    }
-
-    /// The disk that a host has now.
-    pub(super) fn disk_of(&self, host: u64) -> Option<u64> {
-        self.hosts().get(&host).map(|host| host.disk)
-    }
-
-    /// The names in a host's peer list.
-    pub(super) fn peer_names(&self, host: u64) -> Vec<String> {
-        self.hosts().get(&host).map(|host| host.peers.iter().copied().map(name).collect()).unwrap_or_default()
-    }
-
-    /// Settings with which a host starts its node.
-    pub(super) fn identity(&self, host: u64) -> NodeIdentity {
-        let bootstrap = self.hosts()[&host].bootstrap;
-        let peers = self.peer_names(host).into_iter().map(|name| Peer { name, addr: String::new() });
-        NodeIdentity::new(&name(host), &peers.collect::<Vec<_>>(), bootstrap)
-    }
-
-    /// Changes a host. Its node reads the peer list and the mode when it starts.
-    pub(super) fn change(&self, host: u64, change: impl FnOnce(&mut Host)) {
-        if let Some(host) = self.hosts().get_mut(&host) {
-            change(host);
+impl Host {
+    /// Creates a host whose data directory is below `dir`.
+    pub(super) fn new(number: u64, dir: &Path) -> Self {
+        Self {
+            number,
+            flags: RefCell::default(),
+            disk: Disk::new(dir.join(format!("n{number}"))),
+            ip: Cell::new(Some(ip_address(number))),
+            name_record: Cell::new(Some(ip_address(number))),
+            clock_offset_us: Cell::new(random_in(-50_000..=50_000)),
+            clock_drift: random_in(-200..=200),
+            process: RefCell::default(),
+            last_error: RefCell::default(),
         }
     }
 
-    /// The first number that no host has.
-    pub(super) fn unused(&self) -> Option<u64> {
-        let hosts = self.hosts();
-        (1..=MAX_HOSTS).find(|host| !hosts.contains_key(host))
+    /// The entry of this host in a peer list.
+    pub(super) fn peer(&self) -> Peer {
+        Peer { name: format!("n{}", self.number), addr: format!("n{}:{PORT}", self.number) }
     }
 
-    /// Adds a host. Its own peer list holds itself and the others; theirs hold the new host only if it `is_listed`.
-    pub(super) fn add(&self, host: u64, disk: u64, is_listed: bool) {
-        let mut hosts = self.hosts();
-        hosts.insert(host, Host { disk, peers: Vec::new(), bootstrap: BootstrapMode::Peers });
-        let numbers: Vec<u64> = hosts.keys().copied().collect();
-        for (number, known) in hosts.iter_mut() {
-            known.peers.clone_from(&numbers);
-            if !is_listed && *number != host {
-                known.peers.retain(|peer| *peer != host);
+    /// The address of the running process.
+    pub(super) fn addr(&self) -> SocketAddr {
+        SocketAddr::new(self.ip.get().unwrap(), PORT)
+    }
+
+    pub(super) fn process(&self) -> Option<Rc<Process>> {
+        self.process.borrow().clone()
+    }
+
+    /// The process, if it runs Raft.
+    pub(super) fn member(&self) -> Option<Rc<Process>> {
+        self.process().filter(|process| process.raft().is_some())
+    }
+
+    /// The id of the disk; `None` if it is empty.
+    pub(super) fn node_id(&self) -> Option<u64> {
+        Some(self.disk.identity()?.node_id)
+    }
+
+    /// The cluster to which the disk belongs.
+    pub(super) fn cluster_id(&self) -> Option<u128> {
+        self.disk.identity()?.cluster_id
+    }
+
+    /// The wall clock in microseconds since the Unix epoch.
+    pub(super) fn wall_us(&self) -> u64 {
+        let elapsed_us = executor::elapsed().as_micros() as i64;
+        let drift_us = elapsed_us * self.clock_drift / 1_000_000;
+        WALL_AT_START_US.saturating_add_signed(elapsed_us + drift_us + self.clock_offset_us.get())
+    }
+
+    /// Takes a free address like a new pod. It is often the former address of another host, and the name server learns
+    /// of it only later.
+    pub(super) fn take_free_address(self: &Rc<Self>) {
+        let mut free: Vec<IpAddr> = (1..=MAX_HOSTS).map(ip_address).filter(|ip| at_address(*ip).is_none()).collect();
+        free.truncate(3);
+        let ip = pick(&free);
+        self.ip.set(Some(ip));
+        if in_use().iter().any(|other| other.number != self.number && other.name_record.get() == Some(ip)) {
+            count("address reused", self.number, (0, 0));
+        }
+        let host = self.clone();
+        executor::spawn_in(ROOT_GROUP, async move {
+            pause_ms(0..=pick(&[1_000, 30_000])).await;
+            if host.ip.get() == Some(ip) {
+                host.name_record.set(Some(ip));
             }
-        }
+        });
     }
+}
 
-    /// Removes the host of a disk.
-    pub(super) fn remove(&self, disk: u64) {
-        self.hosts().retain(|_, host| host.disk != disk);
+pub(super) fn all() -> Vec<Rc<Host>> {
+    world().hosts.clone()
+}
+
+pub(super) fn host(number: u64) -> Rc<Host> {
+    world().hosts[number as usize - 1].clone()
+}
+
+/// The hosts that are meant to run a node.
+pub(super) fn in_use() -> Vec<Rc<Host>> {
+    all().into_iter().filter(|host| host.flags.borrow().is_some()).collect()
+}
+
+/// The hosts in use, except for one.
+pub(super) fn other_than(excluded: &Host) -> Vec<Rc<Host>> {
+    in_use().into_iter().filter(|host| host.number != excluded.number).collect()
+}
+
+pub(super) fn at_address(ip: IpAddr) -> Option<Rc<Host>> {
+    all().into_iter().find(|host| host.ip.get() == Some(ip))
+}
+
+/// The clusters to which the disks in use belong.
+pub(super) fn clusters() -> BTreeSet<u128> {
+    in_use().iter().filter_map(|host| host.cluster_id()).collect()
+}
+
+/// Puts the first hosts to use, with these flags.
+pub(super) fn configure(flags: impl IntoIterator<Item = Flags>) {
+    for (host, flags) in all().into_iter().zip(flags) {
+        host.flags.replace(Some(flags));
     }
+}
+
+/// Puts the first hosts to use, with the same peer list.
+pub(super) fn configure_alike(count: u64, bootstrap: BootstrapMode) {
+    configure((1..=count).map(|_| Flags { peers: (1..=count).collect(), bootstrap }));
 }

@@ -1,291 +1,317 @@
-//! Process of one node: creates or joins a cluster with the product's own loops, then runs a [`Node`] as a member. It ends in
-//! a crash or by itself, as the product does when its disk fails, and is started again.
+//! The process of a host. It starts a [`Node`], and does what the server does when the node fails, must rejoin, or is
+//! to be recovered. A process that ends by itself is started again.
 
-use crate::config::Peer;
-use crate::membership::bootstrap_decision::NodeIdentity;
-use crate::membership::bootstrap_loop::{BootstrapError, Bootstrapped, Bootstrapper};
-use crate::membership::bootstrap_state::BootstrapState;
-use crate::membership::initial_members::initialize_raft;
-use crate::membership::join_member::must_become_voter;
-use crate::membership::peers::{PeerAnswer, PeerState};
-use crate::membership::raft_metrics::announced_members;
-use crate::membership::rejoin::detect_replacement;
-use crate::simulation::bootstrap::{SimFiles, SimPeers};
-use crate::simulation::executor;
-use crate::simulation::node::{self, Node, timing};
-use crate::simulation::old_disks;
-use crate::simulation::world::{Invariant, World};
-use crate::transport::disk_history::{DiskHistory, DiskState};
-use crate::types::member_from_wire;
-use openraft::async_runtime::watch::WatchReceiver;
-use rand::rngs::StdRng;
-use std::sync::atomic::Ordering::SeqCst;
-use std::sync::{Arc, OnceLock};
+use crate::config::{NodeConfig, Timing};
+use crate::consensus::instance::Raft;
+use crate::membership::bootstrap_decision::DiskState;
+use crate::simulation::checker::{self, Checker};
+use crate::simulation::executor::{self, Group, ROOT_GROUP, TaskId, chance, pause_ms, pick, random_in};
+use crate::simulation::hosts::{self, Host};
+use crate::simulation::recoveries;
+use crate::simulation::world::{Invariant, Limit, check, count, fail, trace, world};
+use crate::types::TypeConfig;
+use crate::{DefaultAck, Limits, Node};
+use openraft::RaftMetrics;
+use prefixd_index::command::ClusterMeta;
+use std::cell::{Cell, OnceCell, RefCell};
+use std::rc::Rc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::sleep;
 
-/// A running process.
+/// The default timing, except for more frequent sweeps and audits.
+pub(super) fn timing() -> Timing {
+    Timing { sweep_interval: Duration::from_secs(3), audit_interval: Duration::from_secs(5), ..Timing::default() }
+}
+
 pub(super) struct Process {
-    /// The id of its disk and its node.
-    pub(super) id: u64,
-    pub(super) group: u32,
-    pub(super) identity: NodeIdentity,
-    pub(super) bootstrap: Arc<BootstrapState<SimFiles>>,
-    /// What it knows of the disks of its peers.
-    pub(super) disk_history: DiskHistory,
-    /// True if the process only waits to rejoin with an empty disk.
-    pub(super) has_untrusted_disk: bool,
-    /// Reason why the process is not a member yet.
-    waiting_for: watch::Receiver<Option<String>>,
-    node: OnceLock<Arc<Node>>,
+    pub(super) host: Rc<Host>,
+    /// The group of all its tasks.
+    pub(super) group: Group,
+    /// The task that stands for the thread that owns the index.
+    pub(super) apply_task: Cell<TaskId>,
+    /// Requests a planned stop.
+    pub(super) stop: Notify,
+    node: OnceCell<Node>,
+    /// The applied log index that the checker has last seen.
+    checked_index: Cell<u64>,
 }
 
-/// Starts the process of a disk, unless it runs or the disk is in no host any more.
-pub(super) fn start(world: &Arc<World>, id: u64) {
-    let disk = world.disk(id);
-    start_with(world, id, disk.cluster_id().filter(|_| disk.is_damaged.load(SeqCst)));
+fn config(host: &Host) -> Option<NodeConfig> {
+    let flags = host.flags.borrow().clone()?;
+    let parameters = &world().parameters;
+    let meta = ClusterMeta {
+        default_ttl_us: parameters.ttl.as_micros() as u64,
+        max_entries: parameters.max_entries,
+        ..ClusterMeta::default()
+    };
+    let limits = Limits {
+        entry_bytes: 2_000,
+        snapshot_log_entries: parameters.snapshot_entries,
+        keep_log_entries: parameters.keep_entries,
+        snapshot_preimage_entries: 1,
+        ..Limits::default()
+    };
+    Some(NodeConfig {
+        node_name: host.peer().name,
+        peers: flags.peers.iter().map(|number| hosts::host(*number).peer()).collect(),
+        members: super::operator::wanted_members(),
+        bootstrap: flags.bootstrap,
+        advertise_addr: Some(host.peer().addr),
+        meta,
+        timing: timing(),
+        limits,
+        default_ack: pick(&[DefaultAck::Commit, DefaultAck::Queued]),
+        ..crate::test_nodes::config(&host.disk.dir)
+    })
 }
 
-/// Starts a process. With `rejoins`, it distrusts its disk, and waits to rejoin that cluster.
-fn start_with(world: &Arc<World>, id: u64, rejoins: Option<u128>) {
-    let disk = world.disk(id);
-    if world.process(id).is_some() || world.hosts.disk_of(disk.host) != Some(id) {
+/// Starts the process of a host, unless it runs or the host isn't in use.
+pub(super) fn start(host: &Rc<Host>) {
+    if host.process().is_some() {
         return;
     }
-    let group = world.new_group();
-    world.trace("start", id, (u64::from(group), 0));
-    disk.drop_foreign_snapshots();
-    disk.check(world);
-    disk.count_start();
-    let identity = world.hosts.identity(disk.host);
-    let bootstrap = Arc::new(BootstrapState::open(SimFiles { disk: disk.clone(), world: world.clone() }).unwrap());
-    let bootstrapper = Arc::new(Bootstrapper {
-        peers: identity.peer_names.iter().map(|name| Peer { name: name.clone(), addr: String::new() }).collect(),
-        identity: identity.clone(),
-        addr: String::new(),
-        state: bootstrap.clone(),
-        net: SimPeers { host: disk.host, world: world.clone() },
-        call_timeout: world.conditions().bootstrap_call_timeout,
-        waiting: watch::Sender::default(),
+    let Some(config) = config(host) else { return };
+    if host.ip.get().is_none() {
+        host.take_free_address();
+    }
+    // The operator deletes these files in time.
+    _ = std::fs::remove_dir_all(host.disk.dir.join("damaged-1"));
+    let process = Rc::new(Process {
+        host: host.clone(),
+        group: executor::new_group(),
+        apply_task: Cell::default(),
+        stop: Notify::new(),
+        node: OnceCell::new(),
+        checked_index: Cell::default(),
     });
-    let waiting_for = bootstrapper.waiting.subscribe();
-    let process = Arc::new(Process {
-        id,
-        group,
-        identity,
-        bootstrap,
-        disk_history: DiskHistory::default(),
-        has_untrusted_disk: rejoins.is_some(),
-        waiting_for,
-        node: OnceLock::new(),
-    });
-    world.add_process(process.clone());
-    let world = world.clone();
-    executor::spawn_in(group, async move {
-        if rejoins.is_some() {
-            while !bootstrapper.may_rejoin(rejoins).await {
-                executor::sleep(timing().election_min).await;
-            }
-            world.count("files moved aside", id, (0, 0));
-            return process.replace(&world, move |world| start(world, lose_disk(world, id)));
-        }
-        match process.run(&world, &bootstrapper).await {
-            Ok(()) => {}
-            Err(BootstrapError::Disk(_)) => restart(&world, id, group, "process ended by a disk failure"),
-            Err(_) => {
-                world.needs_operator.lock().unwrap().insert(id);
-                restart(&world, id, group, "process ended for its operator to act");
-            }
-        }
-    });
+    trace("start", host.number, (process.group, 0));
+    host.process.replace(Some(process.clone()));
+    executor::spawn_in(process.group, process.run_node(config));
 }
 
-/// Cuts the power of a node.
-pub(super) fn crash(world: &World, id: u64) {
-    let Some(process) = world.remove_process(id) else { return };
-    world.count("crash", id, (u64::from(process.group), 0));
+pub(super) fn start_all() {
+    for host in hosts::in_use() {
+        start(&host);
+    }
+}
+
+/// Ends the process of a host. Its connections are reset, and its log loses unsynced changes.
+fn end(host: &Host) {
+    let Some(process) = host.process.take() else { return };
     executor::kill(process.group);
-    drop(process);
-    world.disk(id).lose_unsynced(world);
+    host.disk.lose_power();
+    // A scenario may still hold the node, and with it the lock of the directory.
+    if let Some(node) = process.node.get() {
+        node.inner.membership.bootstrap_state.close().unlock().unwrap();
+    }
 }
 
-/// Cuts the power of a node, and starts it again after 20 ms to `longest`.
-pub(super) fn crash_for(world: &Arc<World>, id: u64, longest: Duration) {
-    crash(world, id);
-    let (world, pause) = (world.clone(), executor::random_duration(Duration::from_millis(20), longest));
-    executor::spawn_in(executor::ROOT_GROUP, async move {
-        executor::sleep(pause).await;
-        start(&world, id);
+pub(super) fn crash(host: &Host) {
+    if host.process().is_none() {
+        return;
+    }
+    count("crash", host.number, (0, 0));
+    end(host);
+    if world().conditions.get().changes_addresses {
+        host.ip.set(None);
+    }
+}
+
+/// Crashes a host, and starts it again after at most `longest`.
+pub(super) fn crash_for(host: &Rc<Host>, longest: Duration) {
+    crash(host);
+    let host = host.clone();
+    executor::spawn_in(ROOT_GROUP, async move {
+        sleep(random_in(Duration::ZERO..=longest)).await;
+        start(&host);
     });
 }
 
-/// Replaces a disk by an empty one, whose id it returns. The process of the lost disk ends.
-pub(super) fn lose_disk(world: &World, id: u64) -> u64 {
-    let host = world.host_of(id);
-    let new = world.new_disk(host);
-    world.hosts.change(host, |host| host.disk = new);
-    world.count("a disk is lost", id, (host, new));
-    crash(world, id);
-    new
+/// Crashes a host, and replaces its disk by an empty one.
+pub(super) fn lose_disk(host: &Host) {
+    count("a disk is lost", host.number, (0, 0));
+    crash(host);
+    host.disk.erase();
 }
 
-/// Ends a process that stops by itself, and starts it again within a second. `group` is its own, because it may have crashed
-/// already.
-pub(super) fn restart(world: &Arc<World>, id: u64, group: u32, why: &'static str) {
-    let world = world.clone();
-    executor::spawn_in(executor::ROOT_GROUP, async move {
-        if world.process(id).is_some_and(|process| process.group == group) {
-            world.count(why, id, (0, 0));
-            crash_for(&world, id, Duration::from_secs(1));
-        }
-    });
+/// The processes that run Raft.
+pub(super) fn members() -> Vec<Rc<Process>> {
+    hosts::all().iter().filter_map(|host| host.member()).collect()
+}
+
+pub(super) fn random_member() -> Option<Rc<Process>> {
+    let members = members();
+    (!members.is_empty()).then(|| pick(&members))
+}
+
+/// A process that takes itself for the leader.
+pub(super) fn leader() -> Option<Rc<Process>> {
+    members().into_iter().find(|process| process.is_leader())
+}
+
+/// Handles an error of the executor, such as a panic of the current task.
+pub(super) fn on_error(message: &str) {
+    match Process::try_current() {
+        Some(process) => process.exit(message),
+        None => fail(Invariant::Progress, message.to_owned()),
+    }
 }
 
 impl Process {
-    pub(super) fn cluster_id(&self) -> Option<u128> {
-        self.bootstrap.state().cluster_id
+    /// The process of the current task.
+    pub(super) fn try_current() -> Option<Rc<Self>> {
+        let group = executor::current_group();
+        world().hosts.iter().find_map(|host| host.process().filter(|process| process.group == group))
     }
 
-    /// The node, once this process is a member.
-    pub(super) fn node(&self) -> Option<Arc<Node>> {
+    pub(super) fn current() -> Rc<Self> {
+        Self::try_current().expect("the current task belongs to no process")
+    }
+
+    /// The node, once it has opened its disk.
+    pub(super) fn node(&self) -> Option<Node> {
         self.node.get().cloned()
     }
 
-    /// Reason why the process is not a member yet; empty if it is one.
-    pub(super) fn waiting_for(&self) -> String {
-        self.waiting_for.borrow().clone().unwrap_or_default()
+    pub(super) fn raft(&self) -> Option<Raft> {
+        self.node.get()?.inner.context.raft()
     }
 
-    /// State of the disk, as a node presents it before Raft runs.
-    pub(super) fn disk_state(&self, world: &World) -> DiskState {
-        let disk = world.disk(self.id);
-        let (vote, last) = disk.log(|log| (log.vote, log.last()));
-        DiskState {
-            node_id: self.id,
-            incarnation: disk.starts(),
-            start_id: self.group.into(),
-            vote_term: vote.map_or(0, |vote| vote.term),
-            last: last.max(disk.snapshots().first().and_then(|snapshot| snapshot.manifest.last)),
-            is_starting: true,
-        }
+    pub(super) fn metrics(&self) -> Option<RaftMetrics<TypeConfig>> {
+        self.node.get()?.inner.context.metrics()
     }
 
-    /// Answers a peer's question for its state.
-    pub(super) fn status(&self) -> PeerAnswer {
-        let mut state = self.bootstrap.peer_state();
-        if let (PeerState::Member { members, leader, .. }, Some(node)) = (&mut state, self.node()) {
-            let metrics = node.raft().metrics().borrow_watched().clone();
-            let known = announced_members(&metrics);
-            if !known.is_empty() {
-                *members = known.into_iter().map(member_from_wire).collect();
-            }
-            *leader = metrics.current_leader;
-        }
-        let NodeIdentity { name, peer_names, .. } = self.identity.clone();
-        PeerAnswer { name, node_id: self.id, peer_names, state }
+    pub(super) fn cluster_id(&self) -> Option<u128> {
+        self.node.get()?.cluster_id()
     }
 
-    async fn run(
-        self: &Arc<Self>,
-        world: &Arc<World>,
-        bootstrapper: &Arc<Bootstrapper<SimPeers, SimFiles>>,
-    ) -> Result<(), BootstrapError> {
-        let mut rng: StdRng = executor::new_rng();
-        let bootstrapped = bootstrapper.bootstrap(&mut rng).await?;
-        if world.conditions().checks_old_disks {
-            if old_disks::is_outdated(world, self).await {
-                self.distrust_disk(world, Some(bootstrapped.cluster_id));
-                return Ok(());
-            }
-            executor::spawn(self.clone().watch_for_replacement(world.clone(), bootstrapper.clone()));
-        }
-        let node = match node::start(world, self, bootstrapped.cluster_id).await {
-            Ok(node) => node,
-            Err(why) => {
-                // As in a real node, a disk that fails or fills up while Raft starts ends the process.
-                if world.disk(self.id).failure().is_some() {
-                    restart(world, self.id, self.group, "process ended by a disk failure");
-                } else {
-                    world.fail(Invariant::Alive, format!("node {} does not start: {why}", self.id));
-                }
-                return Ok(());
-            }
+    /// The checker of this member's cluster.
+    pub(super) fn checker(&self) -> Rc<RefCell<Checker>> {
+        checker::of_cluster(self.cluster_id().unwrap())
+    }
+
+    pub(super) fn is_leader(&self) -> bool {
+        self.node.get().is_some_and(Node::is_leader)
+    }
+
+    pub(super) fn is_listening(&self) -> bool {
+        let is_running = self.host.process().is_some_and(|running| running.group == self.group);
+        is_running && self.node.get().is_some_and(|node| !node.inner.context.stopped.is_cancelled())
+    }
+
+    /// Starts a task in this process. Its result is `None` if the process ends first.
+    pub(super) fn run<T: 'static, F: Future<Output = T> + 'static>(
+        &self,
+        task: F,
+    ) -> impl Future<Output = Option<T>> + use<T, F> {
+        let (sender, result) = oneshot::channel();
+        executor::spawn_in(self.group, async move { _ = sender.send(task.await) });
+        async { result.await.ok() }
+    }
+
+    async fn run_node(self: Rc<Self>, config: NodeConfig) {
+        // The simulated network passes requests to the node's services.
+        let node = match Node::open_and_start(config, self.host.addr(), |_| Ok(())).await {
+            Ok(node) => self.node.get_or_init(|| node),
+            Err(error) => return self.exit(&error.to_string()),
         };
-        assert!(self.node.set(node.clone()).is_ok());
-        if let Some(promise) = &bootstrapped.initial_members {
-            if let Err(why) = initialize_raft(&node.raft(), promise).await {
-                world.check(Invariant::Alive, node.has_disk_failure(), || {
-                    format!("node {} can't create its cluster: {why}", self.id)
-                });
-                restart(world, self.id, self.group, "process ended by a disk failure");
-                return Ok(());
+        self.checked_index.set(node.applied_index());
+        executor::spawn(self.clone().watch_identity());
+        executor::spawn(self.clone().watch_for_unnoticed_copy());
+        tokio::select! {
+            biased;
+            error = node.exit_required() => return self.exit(&error.to_string()),
+            () = self.stop.notified() => {
+                node.stop().await;
+                count("planned stop", self.host.number, (0, 0));
+                return crash_for(&self.host, Duration::from_secs(3));
             }
-            self.bootstrap.finish_bootstrap()?;
+            lost_voters = node.recovery_requested() => {
+                if let Err(error) = release_data_dir(node).await {
+                    return self.exit(&error.to_string());
+                }
+                recoveries::recover_data_dir(&self, &lost_voters).await;
+            }
+            () = node.rejoin_required() => {
+                if let Err(error) = release_data_dir(node).await {
+                    return self.exit(&error.to_string());
+                }
+                node.move_files_aside().await.unwrap();
+                count("files moved aside", self.host.number, (0, 0));
+            }
         }
-        self.stay_voter(bootstrapper, &bootstrapped, &node, &mut rng).await
+        end(&self.host);
+        start(&self.host);
     }
 
-    /// Ends this process unless it has crashed already, and then calls `start_next`.
-    fn replace(&self, world: &Arc<World>, start_next: impl FnOnce(&Arc<World>) + Send + 'static) {
-        let Self { id, group, .. } = *self;
-        let world = world.clone();
-        executor::spawn_in(executor::ROOT_GROUP, async move {
-            if world.process(id).is_some_and(|process| process.group == group) {
-                crash(&world, id);
-                start_next(&world);
-            }
+    /// Ends this process with an error. That is expected only after a fault of the disk, or outside of a cluster.
+    fn exit(&self, error: &str) {
+        let host = &self.host;
+        trace(error, host.number, (0, 0));
+        let has_disk_fault = host.disk.faults.is_full.get() || host.disk.log().is_some_and(|log| log.has_failed());
+        let is_refused = self.node.get().is_some() && host.cluster_id().is_none();
+        if error.contains("panicked") || !(has_disk_fault || is_refused) {
+            fail(Invariant::Alive, format!("host {} has ended: {error}", host.number));
+        } else if has_disk_fault {
+            count("process ended by a disk failure", host.number, (0, 0));
+        } else {
+            count("process ended for its operator to act", host.number, (0, 0));
+            host.last_error.replace(Some(error.to_owned()));
+        }
+        end(host);
+        let host = host.clone();
+        executor::spawn_in(ROOT_GROUP, async move {
+            pause_ms(100..=3_000).await;
+            start(&host);
         });
     }
 
-    /// Stops Raft, and waits to rejoin a cluster.
-    fn distrust_disk(&self, world: &Arc<World>, cluster_id: Option<u128>) {
-        let id = self.id;
-        self.replace(world, move |world| start_with(world, id, cluster_id));
-    }
-
-    /// Polls the peers until a recovery has replaced the cluster of this node.
-    async fn watch_for_replacement(
-        self: Arc<Self>,
-        world: Arc<World>,
-        bootstrapper: Arc<Bootstrapper<SimPeers, SimFiles>>,
-    ) {
+    /// Checks each change of the identity or the promise. The process may die before it acts on the change.
+    async fn watch_identity(self: Rc<Self>) {
+        let mut states = self.node().unwrap().inner.membership.bootstrap_state.watch();
+        let mut known_cluster = states.borrow().cluster_id;
         loop {
-            let views = bootstrapper.ask_for_views(&bootstrapper.peers).await;
-            if let Some(node) = self.node()
-                && let Some(replaced) = detect_replacement(node.cluster_id, &node.members(), &views)
-            {
-                world.count("a replaced disk is detected", self.id, (0, 0));
-                return self.distrust_disk(&world, replaced.cluster_id);
+            let DiskState { cluster_id, promise, .. } = states.borrow_and_update().clone();
+            if let Some(cluster_id) = cluster_id {
+                checker::of_cluster(cluster_id).borrow_mut().record_founders(promise.as_ref());
             }
-            executor::sleep(timing().election_min).await;
+            if std::mem::replace(&mut known_cluster, cluster_id) != cluster_id {
+                count("cluster adopted", self.host.number, (0, 0));
+            }
+            let mut clusters = hosts::clusters();
+            clusters.retain(|id| !crate::cluster_id::is_recovered(*id));
+            check(Invariant::OneCluster, clusters.len() <= 1, || format!("there are the clusters {clusters:x?}"));
+            states.changed().await.unwrap();
+            if chance(world().conditions.get().deaths_at_writes) {
+                return crash_for(&self.host, Duration::from_secs(3));
+            }
         }
     }
 
-    /// Asks to become a voter whenever this node is a learner, as the product does.
-    async fn stay_voter(
-        &self,
-        bootstrapper: &Bootstrapper<SimPeers, SimFiles>,
-        bootstrapped: &Bootstrapped,
-        node: &Node,
-        rng: &mut StdRng,
-    ) -> Result<(), BootstrapError> {
-        // Until Raft has begun its work, its metrics know no members.
-        let _has_begun = node.raft().with_raft_state(|_| ()).await;
-        let mut asks = bootstrapped.is_learner;
-        loop {
-            asks |= must_become_voter(&node.members(), self.id, bootstrapped.initial_members.is_some());
-            if asks {
-                match bootstrapper.become_voter(bootstrapped.cluster_id, rng).await {
-                    Ok(()) => asks = false,
-                    // It was removed, and runs on as a node that is not ready.
-                    Err(BootstrapError::Refused(_)) => {
-                        node.world.count("refused as a member", self.id, (0, 0));
-                        return Ok(());
-                    }
-                    Err(why) => return Err(why),
-                }
-            }
-            executor::sleep(timing().election_max).await;
+    /// Notes if the node takes part in Raft with an old copy of its disk.
+    async fn watch_for_unnoticed_copy(self: Rc<Self>) {
+        let me = self.node().unwrap().inner.context.raft.wait_until_running().await.me;
+        if self.host.disk.rolled_back_id.get() == Some(me.node_id) {
+            world().reach_limit(Limit::UnnoticedCopy);
         }
     }
+
+    /// Shows the checker what the node has applied since the last call.
+    pub(super) fn check_applied(&self) {
+        let Some(node) = self.node.get() else { return };
+        let applied_index = node.applied_index();
+        let first_index = self.checked_index.replace(applied_index) + 1;
+        if first_index <= applied_index {
+            self.checker().borrow_mut().check_applied(&self.host, node, first_index..=applied_index);
+        }
+    }
+}
+
+async fn release_data_dir(node: &Node) -> Result<(), crate::ReleaseError> {
+    node.stop().await;
+    // The release blocks until no snapshot is being received, and blocking would stop the whole simulation.
+    let disk = &Process::current().host.disk;
+    tokio::time::sleep_until(disk.end_of_next_sync() + Duration::from_millis(10)).await;
+    node.release_data_dir().await
 }

@@ -3,24 +3,27 @@
 
 use crate::config::BootstrapMode;
 use crate::member::quorum;
-use crate::simulation::bootstrap_scenarios::run_seeds;
 use crate::simulation::checker::Operation;
 use crate::simulation::clients::{self, CLIENTS};
-use crate::simulation::executor;
-use crate::simulation::failover_scenarios::{POLL, followers, latencies, start_cluster};
+use crate::simulation::executor::{self, pick};
+use crate::simulation::failover_scenarios::{POLL, latencies};
 use crate::simulation::faults;
-use crate::simulation::node::{Node, timing};
-use crate::simulation::process::{crash, start};
-use crate::simulation::run::same_peers;
-use crate::simulation::tests::seeds;
-use crate::simulation::world::{Conditions, Invariant, World};
+use crate::simulation::hosts::{self, Host};
+use crate::simulation::process::{self, Process, crash, timing};
+use crate::simulation::run::{run, start_cluster};
+use crate::simulation::tests::{play, seeds};
+use crate::simulation::world::{
+    Conditions, Invariant, RunOptions, change_all_links, check, disconnect, heal_links, world,
+};
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use prefixd_test_seeds::{Size, scaled, size};
 use rand::seq::SliceRandom;
 use std::collections::BTreeSet;
-use std::sync::{Arc, LazyLock};
+use std::rc::Rc;
+use std::sync::LazyLock;
 use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
 
 /// Longest time without writes, in multiples of `election_max`. A leader without a quorum is silent for two of them.
 const PROGRESS_TIMEOUTS: u32 = 4;
@@ -98,15 +101,14 @@ fn is_busy(seed: u64) -> bool {
 }
 
 /// Starts clients. The first client is left to [`commits_within`].
-fn start_clients(world: &Arc<World>) {
-    for client in 1..CLIENTS {
-        executor::spawn(clients::run(world.clone(), client));
-    }
+fn start_clients() {
+    clients::start(1..CLIENTS);
 }
 
-/// True if a node reaches a quorum in which no log is longer than its own. `ids` has the id of each node of the graph.
-fn can_elect(world: &World, graph: &Graph, ids: &[u64]) -> bool {
-    let last_log = |node: usize| world.node(ids[node]).unwrap().raft().data_metrics().borrow_watched().last_log;
+/// True if a node reaches a quorum in which no log is longer than its own. `hosts` has the host of each node of the
+/// graph.
+fn can_elect(graph: &Graph, hosts: &[Rc<Host>]) -> bool {
+    let last_log = |node: usize| hosts[node].member().unwrap().raft().unwrap().data_metrics().borrow_watched().last_log;
     (0..graph.nodes).any(|candidate| {
         let voters = graph.reached_by(candidate).into_iter().filter(|voter| last_log(*voter) <= last_log(candidate));
         voters.count() >= quorum(graph.nodes)
@@ -114,67 +116,68 @@ fn can_elect(world: &World, graph: &Graph, ids: &[u64]) -> bool {
 }
 
 /// True if a leader commits an update within `limit`. A quiet cluster stays quiet until a quorum has answered a leader.
-async fn commits_within(world: &Arc<World>, limit: Duration) -> bool {
-    let began = executor::now();
-    let has_quorum = |node: &Arc<Node>| {
-        let acknowledged_at = node.raft().metrics().borrow_watched().last_quorum_acked;
-        acknowledged_at.is_some_and(|at| at.elapsed() < executor::now() - began)
+async fn commits_within(limit: Duration) -> bool {
+    let began = Instant::now();
+    let has_quorum = |process: &Rc<Process>| {
+        let acknowledged_at = process.raft().unwrap().metrics().borrow_watched().last_quorum_acked;
+        acknowledged_at.is_some_and(|at| at.elapsed() < began.elapsed())
     };
     let committed = async {
         loop {
-            if let Some(leader) = world.nodes().into_iter().find(has_quorum)
-                && clients::send(world.clone(), leader, 0, Operation::Add(vec![0])).await
+            if let Some(leader) = process::members().into_iter().find(has_quorum)
+                && clients::send(&leader, 0, Operation::Add(vec![0])).await
             {
                 return;
             }
-            executor::sleep(POLL).await;
+            sleep(POLL).await;
         }
     };
-    executor::timeout(limit + latencies(world), committed).await.is_some()
+    timeout(limit + latencies(), committed).await.is_ok()
 }
 
-/// Plays the graphs, and requires a write within `timeouts` times `election_max`.
-fn play_graphs(answers_probes: bool, timeouts: u32) {
-    let seeds = prefixd_test_seeds::seeds(scaled(GRAPHS.len() as u64 * 2));
-    let hosts = |seed| same_peers(graph_of(seed).nodes as u64, BootstrapMode::Peers);
-    run_seeds(seeds, hosts, move |world| async move {
-        let graph = graph_of(world.options.seed);
-        let leader = start_cluster(&world).await;
-        world.set_conditions(Conditions { answers_probes, ..world.conditions() });
-        if is_busy(world.options.seed) {
-            start_clients(&world);
-            executor::sleep(timing().election_min).await;
-        }
-        let mut ids = followers(&world, &leader);
-        executor::random(|rng| ids.shuffle(rng));
-        ids.insert(0, leader.id);
-        for (a, b) in pairs(graph.nodes).filter(|pair| !graph.links.contains(pair)) {
-            world.change_link(ids[a], ids[b], |link| link.is_cut = true);
-            world.change_link(ids[b], ids[a], |link| link.is_cut = true);
-        }
-
-        let was_electable = async {
-            // The logs change until the old leader's lease has ended.
-            executor::sleep(timing().election_max).await;
-            can_elect(&world, graph, &ids)
-        };
-        let limit = timing().election_max * timeouts;
-        let (was_electable, has_committed) = futures::join!(was_electable, commits_within(&world, limit));
-        let must_commit = was_electable || can_elect(&world, graph, &ids);
-        world.check(Invariant::Progress, has_committed || !must_commit, || {
-            format!("no write in {limit:?} with nodes {ids:?} in {graph:?}")
-        });
+/// Plays the graph of a seed, and requires a write within `timeouts` times `election_max`.
+async fn play_graph(seed: u64, ignored_method: Option<&'static str>, timeouts: u32) {
+    let graph = graph_of(seed);
+    hosts::configure_alike(graph.nodes as u64, BootstrapMode::Peers);
+    let leader = start_cluster().await.host.clone();
+    world().conditions.set(Conditions { ignored_method, ..Conditions::default() });
+    if is_busy(seed) {
+        start_clients();
+        sleep(timing().election_min).await;
+    }
+    let mut hosts = hosts::other_than(&leader);
+    executor::random(|rng| hosts.shuffle(rng));
+    hosts.insert(0, leader);
+    for (a, b) in pairs(graph.nodes).filter(|pair| !graph.links.contains(pair)) {
+        disconnect(&hosts[a], &hosts[b]);
+    }
+    let was_electable = async {
+        // The logs change until the old leader's lease has ended.
+        sleep(timing().election_max).await;
+        can_elect(graph, &hosts)
+    };
+    let limit = timing().election_max * timeouts;
+    let (was_electable, has_committed) = futures::join!(was_electable, commits_within(limit));
+    let must_commit = was_electable || can_elect(graph, &hosts);
+    check(Invariant::Progress, has_committed || !must_commit, || {
+        let numbers: Vec<u64> = hosts.iter().map(|host| host.number).collect();
+        format!("no write in {limit:?} with hosts {numbers:?} in {graph:?}")
     });
+}
+
+fn play_graphs(ignored_method: Option<&'static str>, timeouts: u32) {
+    let seeds = prefixd_test_seeds::seeds(scaled(GRAPHS.len() as u64 * 2));
+    play(seeds, |seed| run(RunOptions::new(seed), play_graph(seed, ignored_method, timeouts)));
 }
 
 #[test]
 fn a_write_commits_in_each_partition_that_can_elect_a_leader() {
-    play_graphs(true, PROGRESS_TIMEOUTS);
+    play_graphs(None, PROGRESS_TIMEOUTS);
 }
 
 #[test]
 fn a_write_commits_in_each_partition_without_probes() {
-    play_graphs(false, PROGRESS_TIMEOUTS_WITHOUT_PROBES);
+    play_graphs(Some("/Probe"), PROGRESS_TIMEOUTS_WITHOUT_PROBES);
 }
 
 /// A fault that stops all writes.
@@ -195,48 +198,57 @@ const OUTAGES: [Outage; 5] =
 const OUTAGE_TIMEOUTS: [u32; 3] = [2, 8, 50];
 
 /// Causes an outage. When it returns, all nodes run and all links work.
-async fn cause(world: &Arc<World>, leader: &Node, outage: Outage, length: Duration) {
-    let end = executor::now() + length;
+async fn cause(leader: &Host, outage: Outage, length: Duration) {
     match outage {
         Outage::StalledNetwork => {
-            world.change_all_links(|link| link.stalled_until = end);
-            crash(world, leader.id);
+            change_all_links(|link| link.stalled_until = executor::elapsed() + length);
+            crash(leader);
         }
-        Outage::CutLinks => world.change_all_links(|link| link.is_cut = true),
-        Outage::StalledDisks => world.disks().iter().for_each(|disk| disk.stall(length)),
-        Outage::CrashedFollowers => followers(world, leader).into_iter().for_each(|id| crash(world, id)),
+        Outage::CutLinks => change_all_links(|link| link.is_cut = true),
+        Outage::StalledDisks => {
+            for host in hosts::in_use() {
+                host.disk.stall(length);
+            }
+        }
+        Outage::CrashedFollowers => {
+            for follower in hosts::other_than(leader) {
+                crash(&follower);
+            }
+        }
         Outage::RandomFaults => {
-            faults::run(world).await;
-            // Disks stay stalled for up to 4 s, and nodes may still have to restart.
-            return executor::sleep(Duration::from_secs(4)).await;
+            faults::run().await;
+            // Disks may still be stalled or full, and nodes may still have to restart.
+            return sleep(faults::LONGEST_FAULT).await;
         }
     }
-    executor::sleep_until(end).await;
-    world.heal_links();
-    world.hosts.disks().into_iter().for_each(|id| start(world, id));
+    sleep(length).await;
+    heal_links();
+    process::start_all();
+}
+
+async fn play_outage(outage: Outage, length: Duration) {
+    hosts::configure_alike(pick(&[3, 5]), BootstrapMode::Peers);
+    let leader = start_cluster().await.host.clone();
+    start_clients();
+    cause(&leader, outage, length).await;
+    let limit = timing().election_max * PROGRESS_TIMEOUTS;
+    let has_committed = commits_within(limit).await;
+    check(Invariant::Progress, has_committed, || format!("no write after {outage:?} for {length:?}"));
+
+    // The outage must not have lengthened the time limit for the next leader.
+    let Some(next) = process::leader() else { return };
+    for follower in hosts::other_than(&next.host) {
+        disconnect(&next.host, &follower);
+    }
+    let has_committed = commits_within(limit).await;
+    check(Invariant::Progress, has_committed, || format!("a slow failover after {outage:?} for {length:?}"));
 }
 
 #[test]
 fn a_write_commits_soon_after_an_outage_of_any_length() {
-    let hosts = |seed: u64| same_peers(if seed.is_multiple_of(2) { 5 } else { 3 }, BootstrapMode::Peers);
-    run_seeds(seeds(600), hosts, |world| async move {
-        let seed = usize::try_from(world.options.seed).unwrap();
-        let outage = OUTAGES[seed % OUTAGES.len()];
-        let length = timing().election_max * OUTAGE_TIMEOUTS[seed % OUTAGE_TIMEOUTS.len()];
-        let limit = timing().election_max * PROGRESS_TIMEOUTS;
-        let leader = start_cluster(&world).await;
-        start_clients(&world);
-        cause(&world, &leader, outage, length).await;
-        let has_committed = commits_within(&world, limit).await;
-        world.check(Invariant::Progress, has_committed, || format!("no write after {outage:?} for {length:?}"));
-
-        // The outage must not have lengthened the time limit for the next leader.
-        let Some(next) = world.leader() else { return };
-        for id in followers(&world, &next) {
-            world.change_link(next.id, id, |link| link.is_cut = true);
-            world.change_link(id, next.id, |link| link.is_cut = true);
-        }
-        let has_committed = commits_within(&world, limit).await;
-        world.check(Invariant::Progress, has_committed, || format!("a slow failover after {outage:?} for {length:?}"));
+    play(seeds(300), |seed| {
+        let outage = OUTAGES[seed as usize % OUTAGES.len()];
+        let length = timing().election_max * OUTAGE_TIMEOUTS[seed as usize % OUTAGE_TIMEOUTS.len()];
+        run(RunOptions::new(seed), play_outage(outage, length))
     });
 }

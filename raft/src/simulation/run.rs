@@ -1,127 +1,126 @@
-//! Runs one seed of a scenario. The main scenario is here: a cluster is created, clients write while faults happen and the
-//! membership changes; then the faults end, and all nodes must recover and agree.
+//! Runs one seed of a scenario. The main scenario is here: a cluster is created, and clients write while faults happen
+//! and an operator acts. Then the faults end, and all nodes must recover and agree.
 
 use crate::config::BootstrapMode;
 use crate::simulation::checker::{self, Operation};
 use crate::simulation::clients::{self, CLIENTS};
-use crate::simulation::executor;
-use crate::simulation::faults;
-use crate::simulation::membership_changes;
-use crate::simulation::policy_changes;
-use crate::simulation::process;
-use crate::simulation::world::{Conditions, EventCounts, Invariant, Parameters, RunOptions, World};
-use rand::RngExt;
-use std::sync::{Arc, Mutex};
+use crate::simulation::executor::{self, chance, pause_ms, pick, wait_until};
+use crate::simulation::operator::{self, PAUSE};
+use crate::simulation::process::{self, Process};
+use crate::simulation::world::{Conditions, Invariant, Outcome, RunOptions, World, check, world};
+use crate::simulation::{faults, hosts, policy_changes, recoveries};
+use std::fmt;
+use std::rc::Rc;
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tracing::subscriber::DefaultGuard;
+use tracing_subscriber::fmt::format::Writer;
 
-/// Longest duration of the recovery: two hundred times the longest election timeout.
-const RECOVERY_LIMIT: Duration = Duration::from_secs(120);
+/// Longest time from the end of the faults until all nodes agree.
+const RECOVERY_LIMIT: Duration = Duration::from_secs(180);
+/// Longest duration of any scenario.
+const RUN_LIMIT: Duration = Duration::from_secs(900);
 
-/// Result of a run.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Outcome {
-    pub(super) seed: u64,
-    /// Hash of all events with their times.
-    pub(super) trace: u64,
-    pub(super) counts: EventCounts,
-    pub(super) violation: Option<(Invariant, String)>,
-}
-
-/// Runs a scenario with hosts that start their nodes with these peer lists and modes.
-pub(super) fn run<F>(
-    options: RunOptions,
-    hosts: impl FnOnce(&Parameters) -> Vec<(Vec<u64>, BootstrapMode)> + Send + 'static,
-    scenario: impl FnOnce(Arc<World>) -> F + Send + 'static,
-) -> Outcome
-where
-    F: Future<Output = ()> + Send + 'static,
-{
-    let seed = options.seed;
-    let slot: Arc<Mutex<Option<Arc<World>>>> = Arc::default();
-    let filled = slot.clone();
-    let ended = executor::run(seed, async move {
-        let world = World::new(options, hosts);
-        *filled.lock().unwrap() = Some(world.clone());
-        scenario(world).await;
+/// Plays a scenario in a new world.
+pub(super) fn run(options: RunOptions, scenario: impl Future<Output = ()> + 'static) -> Outcome {
+    let _logging = options.is_verbose.then(print_logs);
+    executor::run(options.seed, process::on_error, async {
+        World::begin(options);
+        executor::spawn(checker::run());
+        let has_ended = timeout(RUN_LIMIT, scenario).await.is_ok();
+        check(Invariant::Progress, has_ended, operator::describe_hosts);
         executor::stop();
     });
-    let world = slot.lock().unwrap().take().unwrap();
-    let (trace, counts, mut violation) = world.outcome();
-    if let Err(panic) = ended {
-        violation.get_or_insert((Invariant::Alive, format!("a task panicked: {panic}")));
-    }
-    world.clear();
-    Outcome { seed, trace, counts, violation }
+    World::end()
 }
 
-/// Runs the main scenario.
+/// Prints the logs of the nodes on this thread, each line with the simulated time and the host.
+fn print_logs() -> DefaultGuard {
+    let time_and_host: fn(&mut Writer<'_>) -> fmt::Result = |line| {
+        let Some(process) = executor::is_running().then(Process::try_current).flatten() else { return Ok(()) };
+        write!(line, "{:>9.3?} n{}", executor::elapsed(), process.host.number)
+    };
+    let lines = tracing_subscriber::fmt().with_timer(time_and_host).with_ansi(false).with_writer(std::io::stderr);
+    tracing::subscriber::set_default(lines.with_env_filter("prefixd=info").finish())
+}
+
+/// Starts the hosts in use, and returns their leader once the cluster has settled.
+pub(super) async fn start_cluster() -> Rc<Process> {
+    process::start_all();
+    let is_ready = |host: &Rc<hosts::Host>| host.member().is_some_and(|process| process.node().unwrap().is_ready());
+    wait_until(PAUSE, || hosts::in_use().iter().all(is_ready) && operator::is_complete()).await;
+    // The first leader adds the addresses to the membership.
+    pause_ms(2_500..=3_500).await;
+    process::leader().unwrap()
+}
+
+/// Plays the main scenario.
 pub(super) fn run_cluster(options: RunOptions) -> Outcome {
-    run(options, |parameters| same_peers(parameters.nodes, BootstrapMode::Peers), cluster)
+    run(options, cluster())
 }
 
-/// Hosts that all have the same peer list.
-pub(super) fn same_peers(hosts: u64, mode: BootstrapMode) -> Vec<(Vec<u64>, BootstrapMode)> {
-    (1..=hosts).map(|_| ((1..=hosts).collect(), mode)).collect()
-}
-
-async fn cluster(world: Arc<World>) {
-    let loss = executor::random(|rng| [0.0, 0.005, 0.05][rng.random_range(0..3)]);
-    let deaths_at_writes = if world.parameters.has_disk_faults { 0.05 } else { 0.0 };
-    world.set_conditions(Conditions { loss, deaths_at_writes, ..Conditions::default() });
-    world.hosts.disks().into_iter().for_each(|id| process::start(&world, id));
-    executor::spawn(checker::run(world.clone(), CLIENTS));
-    executor::sleep(executor::random_duration(Duration::ZERO, Duration::from_secs(2))).await;
-    for client in 0..CLIENTS {
-        executor::spawn(clients::run(world.clone(), client));
+async fn cluster() {
+    hosts::configure_alike(pick(&[3, 3, 3, 5]), BootstrapMode::Peers);
+    let lasting = Conditions {
+        loss: pick(&[0.0, 0.002, 0.02]),
+        changes_addresses: chance(0.4),
+        lists_members: chance(0.5),
+        ..Conditions::default()
+    };
+    let deaths_at_writes = if world().parameters.has_disk_faults { 0.05 } else { 0.0 };
+    let longest_hold_up = Duration::from_secs(4);
+    world().conditions.set(Conditions { hold_ups: 0.003, longest_hold_up, deaths_at_writes, ..lasting });
+    process::start_all();
+    pause_ms(0..=5_000).await;
+    clients::start(0..CLIENTS);
+    if chance(0.5) {
+        executor::spawn(policy_changes::run());
     }
-    if world.parameters.has_policy_changes {
-        executor::spawn(policy_changes::run(world.clone()));
-    }
-    let (send, changed) = oneshot::channel();
-    let (changing, stopping) = (world.clone(), CancellationToken::new());
-    let stopped = stopping.clone();
-    executor::spawn(async move {
-        if changing.parameters.has_membership_changes {
-            membership_changes::run(changing, stopped).await;
+    let stopping = CancellationToken::new();
+    let has_operator = chance(0.5);
+    let operating = async {
+        if has_operator {
+            operator::run(stopping.clone()).await;
         }
-        // The run may have ended meanwhile.
-        let _waited = send.send(());
-    });
-    faults::run(&world).await;
-    world.set_conditions(Conditions { loss, ..Conditions::default() });
-    stopping.cancel();
-    let recovered = executor::timeout(RECOVERY_LIMIT, recover(&world, changed)).await;
-    world.check(Invariant::Recovery, recovered.is_some(), || {
-        let nodes = world
-            .nodes()
-            .iter()
-            .map(|node| (node.id, node.is_leader(), node.core.published.applied_index()))
-            .collect::<Vec<_>>();
-        let checker = world.checker.lock().unwrap();
-        format!("nodes (id, leads, applied): {nodes:?}, of {} indexes; voters {:?}", checker.latest(), checker.voters())
-    });
+    };
+    let causing_faults = async {
+        faults::run().await;
+        world().conditions.set(lasting);
+        stopping.cancel();
+        sleep(RECOVERY_LIMIT).await;
+        check(Invariant::Recovery, false, operator::describe_hosts);
+    };
+    let recovering = async {
+        operating.await;
+        stopping.cancelled().await;
+        wait_until_all_agree(has_operator).await;
+    };
+    tokio::select! {
+        biased;
+        () = causing_faults => {}
+        () = recovering => {}
+    }
     // Clients go on a little, so that the recovered nodes are checked as well.
-    executor::sleep(Duration::from_millis(500)).await;
+    sleep(Duration::from_secs(1)).await;
 }
 
-/// Waits until membership changes are finished, every node is a voter and acknowledges an update, and all have applied the same.
-async fn recover(world: &Arc<World>, changed: oneshot::Receiver<()>) {
-    let _changed = changed.await;
-    membership_changes::wait_until_complete(world).await;
-    for id in world.hosts.disks() {
+/// Waits until every node is a voter, has acknowledged an update, and has applied the updates of the others.
+async fn wait_until_all_agree(has_operator: bool) {
+    for host in hosts::in_use() {
         loop {
-            if let Some(node) = world.node(id)
-                && clients::send(world.clone(), node, id % CLIENTS, Operation::Add(vec![0])).await
+            if has_operator {
+                recoveries::restore_cluster().await;
+            }
+            if let Some(process) = host.member().filter(|_| operator::is_complete())
+                && clients::send(&process, host.number % CLIENTS, Operation::Add(vec![0])).await
             {
                 break;
             }
-            executor::sleep(Duration::from_millis(50)).await;
+            sleep(PAUSE).await;
         }
     }
-    let target = world.checker.lock().unwrap().latest();
-    while world.nodes().iter().any(|node| node.core.published.applied_index() < target) {
-        executor::sleep(Duration::from_millis(20)).await;
-    }
+    let applied_indexes = || process::members().into_iter().map(|process| process.node().unwrap().applied_index());
+    let target = applied_indexes().max();
+    wait_until(PAUSE, || applied_indexes().min() >= target).await;
 }

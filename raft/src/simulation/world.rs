@@ -1,19 +1,25 @@
-//! State that all parts of a run share: its options and parameters, hosts, disks, processes, links and clocks, the trace of
-//! events, and the first invariant that was violated.
+//! The state that all parts of a run share: its options and parameters, the hosts and their links, the trace of events,
+//! and the first invariant that was violated.
 
-use crate::config::BootstrapMode;
 use crate::simulation::checker::Checker;
-use crate::simulation::disk::Disk;
-use crate::simulation::executor;
-use crate::simulation::hosts::{Hosts, MAX_HOSTS};
-use crate::simulation::node::Node;
+use crate::simulation::disk::{DurableHistory, Log};
+use crate::simulation::executor::{self, chance, pick};
+use crate::simulation::hosts::{self, Host, MAX_HOSTS};
+use crate::simulation::network::Link;
 use crate::simulation::process::Process;
-use rand::RngExt;
-use std::collections::{BTreeMap, BTreeSet};
+use parking_lot::Mutex;
+use prefixd_net::environment::{Simulation, set_simulation};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::{Arc, Mutex};
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
+use tempfile::TempDir;
 
 /// The wall clock at the start of a run, in microseconds since the epoch.
 pub(super) const WALL_AT_START_US: u64 = 1_800_000_000_000_000;
@@ -45,6 +51,7 @@ pub(super) enum Invariant {
     StaysEvicted,
     AppliedOnce,
     Committed,
+    KeepsCommitted,
     OnQuorum,
     OneLeader,
     Digest,
@@ -61,7 +68,9 @@ impl fmt::Display for Invariant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Invariant::OneCluster => "all disks in use belong to one cluster",
-            Invariant::Acknowledged => "an acknowledged update is in the log",
+            Invariant::Acknowledged => {
+                "an acknowledged update is in the log, and applied on the node that acknowledged it"
+            }
             Invariant::EarlyAck => {
                 "an early acknowledgment is lost only by a crash or after the time limit, and is then counted"
             }
@@ -70,6 +79,7 @@ impl fmt::Display for Invariant {
             Invariant::StaysEvicted => "an evicted entry stays evicted",
             Invariant::AppliedOnce => "each update is applied once, in the order of its client",
             Invariant::Committed => "a committed entry never changes",
+            Invariant::KeepsCommitted => "a node deletes no entry that it knows to be committed",
             Invariant::OnQuorum => "an applied entry is on the disks of a quorum",
             Invariant::OneLeader => "a term has one leader",
             Invariant::Digest => "equal digests at equal applied index",
@@ -84,6 +94,25 @@ impl fmt::Display for Invariant {
     }
 }
 
+/// A limit that docs/limits.md describes. Once a run has reached it, the invariants that it names are no longer checked.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(super) enum Limit {
+    /// "Copies of volumes": an old copy has started under the member's own name while no peer could reject it. The
+    /// cluster may then lose committed entries, and two leaders may share a term.
+    UnnoticedCopy,
+}
+
+impl Limit {
+    fn excludes(self, invariant: Invariant) -> bool {
+        match self {
+            Self::UnnoticedCopy => !matches!(
+                invariant,
+                Invariant::OneCluster | Invariant::KeepsCommitted | Invariant::Recovery | Invariant::Progress
+            ),
+        }
+    }
+}
+
 /// Options of a run.
 #[derive(Clone, Debug)]
 pub(super) struct RunOptions {
@@ -91,114 +120,72 @@ pub(super) struct RunOptions {
     pub(super) bug: PlantedBug,
     /// Also check what only a simulation can see: the content of the disks, and votes from before a crash.
     pub(super) checks_disks: bool,
-    /// Print all events.
+    /// Also check the invariants that a [`Limit`] excludes.
+    pub(super) ignores_limits: bool,
+    /// Print all events, and the logs of the nodes.
     pub(super) is_verbose: bool,
 }
 
 impl RunOptions {
     /// Without a planted bug, and with all checks.
     pub(super) fn new(seed: u64) -> Self {
-        Self { seed, bug: PlantedBug::None, checks_disks: true, is_verbose: prefixd_test_seeds::is_single_seed() }
+        Self {
+            seed,
+            bug: PlantedBug::None,
+            checks_disks: true,
+            ignores_limits: false,
+            is_verbose: prefixd_test_seeds::is_single_seed(),
+        }
     }
 }
 
 /// Parameters of a run, drawn from its seed.
 #[derive(Clone, Debug)]
 pub(super) struct Parameters {
-    pub(super) nodes: u64,
-    /// Duration of the faults.
-    pub(super) faults: Duration,
+    /// Average delay of a packet.
     pub(super) delay: Duration,
+    /// Average duration of a sync.
     pub(super) sync: Duration,
-    pub(super) snapshot_entries: u64,
+    pub(super) snapshot_entries: Option<u64>,
     pub(super) keep_entries: u64,
     pub(super) max_entries: u64,
     pub(super) ttl: Duration,
+    /// Maximum size of the entries in one request to a follower.
     pub(super) read_bytes: usize,
-    /// The host whose wall clock jumps.
-    pub(super) bad_clock: u64,
-    pub(super) has_membership_changes: bool,
-    pub(super) has_policy_changes: bool,
     pub(super) has_disk_faults: bool,
 }
 
 impl Parameters {
     fn draw() -> Self {
-        let pick = |of: &[u64]| of[executor::random(|rng| rng.random_range(0..of.len()))];
-        let nodes = pick(&[3, 3, 3, 5]);
         Self {
-            nodes,
-            faults: Duration::from_secs(pick(&[3, 5, 9])),
-            delay: Duration::from_micros(pick(&[500, 2_000, 10_000])),
-            sync: Duration::from_micros(pick(&[300, 2_000, 8_000])),
-            snapshot_entries: pick(&[8, 25, 100_000]),
+            delay: Duration::from_millis(pick(&[1, 5, 25])),
+            sync: Duration::from_millis(pick(&[1, 5, 20])),
+            snapshot_entries: pick(&[Some(25), Some(80), None, None]),
             keep_entries: pick(&[0, 5, 20]),
             max_entries: pick(&[0, 0, 0, 10]),
-            ttl: Duration::from_secs(pick(&[4, 15, 1_800])),
-            read_bytes: usize::try_from(pick(&[300, 4_000, 4 << 20])).unwrap(),
-            bad_clock: executor::random(|rng| rng.random_range(1..=nodes)),
-            has_membership_changes: executor::random_bool(0.4),
-            has_policy_changes: executor::random_bool(0.5),
-            has_disk_faults: executor::random_bool(0.5),
+            ttl: Duration::from_secs(pick(&[10, 40, 1_800])),
+            read_bytes: pick(&[300, 4_000, 4 << 20]),
+            has_disk_faults: chance(0.5),
         }
     }
 }
 
-/// Faults that happen all the time, and the protection from one, as long as the scenario doesn't change them.
-#[derive(Copy, Clone, Debug)]
-pub(super) struct Conditions {
-    /// Probability that a message is lost.
-    pub(super) loss: f64,
-    /// Probability that a call between members is held up, in either direction.
-    pub(super) late_raft_calls: f64,
-    /// Probability that a call of a node that is creating or joining a cluster is held up, in either direction.
-    pub(super) late_bootstrap_calls: f64,
-    /// Longest time that such a call is held up.
-    pub(super) latest_bootstrap_call: Duration,
-    /// Longest wait of a node for the answer to such a call.
-    pub(super) bootstrap_call_timeout: Duration,
-    /// Probability that a process dies at a write of its identity or promise.
-    pub(super) deaths_at_writes: f64,
-    /// Whether nodes ask their peers if their disk is an old copy, or belongs to a replaced cluster.
-    pub(super) checks_old_disks: bool,
-    /// False if all probes are lost, so that only openraft starts elections.
-    pub(super) answers_probes: bool,
-}
-
-impl Default for Conditions {
-    fn default() -> Self {
-        Self {
-            loss: 0.0,
-            late_raft_calls: 0.008,
-            late_bootstrap_calls: 0.008,
-            latest_bootstrap_call: Duration::from_millis(1_500),
-            bootstrap_call_timeout: Duration::from_millis(500),
-            deaths_at_writes: 0.0,
-            checks_old_disks: false,
-            answers_probes: true,
-        }
-    }
-}
-
-/// A host's clocks: both drift by parts in a million, and the wall clock has an offset.
+/// The faults that happen all the time, and the settings that a scenario may change. By default, there are none.
 #[derive(Copy, Clone, Debug, Default)]
-struct Clocks {
-    offset_us: i64,
-    wall_ppm: i64,
-    monotonic_ppm: i64,
-}
-
-impl Clocks {
-    fn draw() -> Self {
-        let drift = || executor::random(|rng| rng.random_range(-100..=100));
-        let offset_us = executor::random(|rng| rng.random_range(-50_000..=50_000));
-        Self { offset_us, wall_ppm: drift(), monotonic_ppm: drift() }
-    }
-}
-
-fn with_drift(elapsed: Duration, ppm: i64) -> i64 {
-    let us = i64::try_from(elapsed.as_micros()).unwrap();
-    us + us * ppm / 1_000_000
+pub(super) struct Conditions {
+    /// Probability that a packet is lost, and sent again.
+    pub(super) loss: f64,
+    /// Probability that a packet is held up, for at most `longest_hold_up`.
+    pub(super) hold_ups: f64,
+    pub(super) longest_hold_up: Duration,
+    /// Probability that a process dies after a write of its identity or promise.
+    pub(super) deaths_at_writes: f64,
+    /// A gRPC method whose calls get no answer.
+    pub(super) ignored_method: Option<&'static str>,
+    /// True if a host gets another IP address after each crash, like a pod.
+    pub(super) changes_addresses: bool,
+    /// True if `--members` lists the hosts in use, as in the Helm chart.
+    pub(super) lists_members: bool,
 }
 
 /// Number of events of each kind.
@@ -217,236 +204,167 @@ impl EventCounts {
     }
 }
 
-/// Direction between two hosts.
-#[derive(Copy, Clone, Debug, Default)]
-pub(super) struct Link {
-    pub(super) is_cut: bool,
-    /// True if calls are lost, but not the answers to calls in the other direction.
-    pub(super) drops_calls: bool,
-    pub(super) extra_delay: Duration,
-    /// Time until which messages are held.
-    pub(super) stalled_until: Duration,
+/// The result of a run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Outcome {
+    pub(super) seed: u64,
+    /// Hash of all events with their times.
+    pub(super) trace: u64,
+    pub(super) counts: EventCounts,
+    pub(super) violation: Option<(Invariant, String)>,
 }
 
-impl Link {
-    /// The delay of a message that is sent now, in addition to the usual delay.
-    pub(super) fn delay(self) -> Duration {
-        self.extra_delay + self.stalled_until.saturating_sub(executor::now())
-    }
-}
-
-#[derive(Default)]
-struct Events {
-    hash: DefaultHasher,
-    counts: EventCounts,
-    violation: Option<(Invariant, String)>,
-}
-
-/// Shared state of a run.
+/// The state of a run.
 pub(super) struct World {
     pub(super) options: RunOptions,
     pub(super) parameters: Parameters,
-    pub(super) hosts: Hosts,
-    /// The checker of the cluster that the hosts create.
-    pub(super) checker: Arc<Mutex<Checker>>,
-    /// The checkers of the recovered clusters, by cluster id.
-    pub(super) recovered: Mutex<BTreeMap<u128, Arc<Mutex<Checker>>>>,
-    /// All disks of the run by their id, lost ones as they were when they were lost.
-    disks: Mutex<BTreeMap<u64, Arc<Disk>>>,
-    /// The running processes by the id of their disk.
-    processes: Mutex<BTreeMap<u64, Arc<Process>>>,
-    conditions: Mutex<Conditions>,
-    links: Mutex<BTreeMap<(u64, u64), Link>>,
-    clocks: Mutex<BTreeMap<u64, Clocks>>,
-    events: Mutex<Events>,
-    last_group: Mutex<u32>,
-    /// Disks whose process ended with a message for its operator.
-    pub(super) needs_operator: Mutex<BTreeSet<u64>>,
+    pub(super) conditions: Cell<Conditions>,
+    pub(super) hosts: Vec<Rc<Host>>,
+    /// The time since the start of the run before which all name lookups fail.
+    pub(super) name_server_down_until: Cell<Duration>,
+    /// The logs that were opened during the run.
+    pub(super) logs: RefCell<Vec<Rc<Log>>>,
+    pub(super) durable: RefCell<DurableHistory>,
+    /// The checker of each cluster, by its id.
+    pub(super) checkers: RefCell<BTreeMap<u128, Rc<RefCell<Checker>>>>,
+    links: RefCell<BTreeMap<(u64, u64), Link>>,
+    reached_limit: Cell<Option<Limit>>,
+    trace: RefCell<DefaultHasher>,
+    outcome: RefCell<Outcome>,
+    /// Contains the data directories and their copies.
+    pub(super) dir: TempDir,
+}
+
+thread_local! {
+    static WORLD: RefCell<Option<Rc<World>>> = const { RefCell::new(None) };
+}
+
+/// The world of the current run.
+pub(super) fn world() -> Rc<World> {
+    WORLD.with_borrow(Clone::clone).expect("no simulation runs on this thread")
+}
+
+/// The random numbers and the wall clocks of the nodes.
+struct NodeEnvironment(Mutex<StdRng>);
+
+impl Simulation for NodeEnvironment {
+    fn rng(&self) -> &Mutex<StdRng> {
+        &self.0
+    }
+
+    fn unix_time(&self) -> Duration {
+        Duration::from_micros(Process::current().host.wall_us())
+    }
+}
+
+/// Creates a directory in memory if there is room, because real syncs would take most of the time of a run.
+fn temporary_dir() -> TempDir {
+    let memory = Path::new("/dev/shm");
+    let has_room = prefixd_storage::disk_free_bytes(memory).is_ok_and(|free_bytes| free_bytes > 1 << 30);
+    let in_memory = has_room.then(|| tempfile::tempdir_in(memory).ok()).flatten();
+    in_memory.unwrap_or_else(|| tempfile::tempdir().unwrap())
 }
 
 impl World {
-    /// A world whose hosts start their nodes with these peer lists and modes.
-    pub(super) fn new(
-        options: RunOptions,
-        hosts: impl FnOnce(&Parameters) -> Vec<(Vec<u64>, BootstrapMode)>,
-    ) -> Arc<Self> {
-        let parameters = Parameters::draw();
-        let hosts = Hosts::new(hosts(&parameters));
-        let disks = hosts.numbers().into_iter().map(|host| (host, Arc::new(Disk::new(host, host)))).collect();
-        Arc::new(Self {
+    /// Creates the world of this thread.
+    pub(super) fn begin(options: RunOptions) {
+        set_simulation(Some(Arc::new(NodeEnvironment(Mutex::new(StdRng::seed_from_u64(options.seed))))));
+        let dir = temporary_dir();
+        WORLD.set(Some(Rc::new(Self {
             options,
-            parameters,
-            hosts,
-            checker: Arc::default(),
-            recovered: Mutex::default(),
-            disks: Mutex::new(disks),
-            processes: Mutex::default(),
-            conditions: Mutex::default(),
-            links: Mutex::default(),
-            clocks: Mutex::new((1..=MAX_HOSTS).map(|host| (host, Clocks::draw())).collect()),
-            events: Mutex::default(),
-            last_group: Mutex::new(executor::ROOT_GROUP),
-            needs_operator: Mutex::default(),
-        })
+            parameters: Parameters::draw(),
+            conditions: Cell::default(),
+            hosts: (1..=MAX_HOSTS).map(|number| Rc::new(Host::new(number, dir.path()))).collect(),
+            name_server_down_until: Cell::default(),
+            logs: RefCell::default(),
+            durable: RefCell::default(),
+            checkers: RefCell::default(),
+            links: RefCell::default(),
+            reached_limit: Cell::new(None),
+            trace: RefCell::default(),
+            outcome: RefCell::default(),
+            dir,
+        })));
     }
 
-    pub(super) fn checker_of(&self, cluster_id: u128) -> Arc<Mutex<Checker>> {
-        self.recovered.lock().unwrap().get(&cluster_id).unwrap_or(&self.checker).clone()
+    /// Removes the world of this thread, after its tasks have ended.
+    pub(super) fn end() -> Outcome {
+        for host in hosts::all() {
+            // A host and its process refer to each other.
+            host.process.take();
+        }
+        set_simulation(None);
+        let world = WORLD.take().unwrap();
+        Outcome { seed: world.options.seed, trace: world.trace.borrow().finish(), ..world.outcome.take() }
     }
 
-    pub(super) fn disk(&self, id: u64) -> Arc<Disk> {
-        self.disks.lock().unwrap()[&id].clone()
-    }
-
-    /// All disks of the run, lost ones included.
-    pub(super) fn disks(&self) -> Vec<Arc<Disk>> {
-        self.disks.lock().unwrap().values().cloned().collect()
-    }
-
-    /// The host that a disk is or was in.
-    pub(super) fn host_of(&self, id: u64) -> u64 {
-        self.disk(id).host
-    }
-
-    /// A new empty disk for a host; returns its id.
-    pub(super) fn new_disk(&self, host: u64) -> u64 {
-        let mut disks = self.disks.lock().unwrap();
-        let id = disks.last_key_value().map_or(1, |(id, _)| id + 1);
-        disks.insert(id, Arc::new(Disk::new(id, host)));
-        id
-    }
-
-    /// The clusters that the disks in use belong to.
-    pub(super) fn clusters(&self) -> BTreeSet<u128> {
-        self.hosts.disks().into_iter().filter_map(|id| self.disk(id).cluster_id()).collect()
-    }
-
-    /// The running process of a disk.
-    pub(super) fn process(&self, id: u64) -> Option<Arc<Process>> {
-        self.processes.lock().unwrap().get(&id).cloned()
-    }
-
-    pub(super) fn add_process(&self, process: Arc<Process>) {
-        self.processes.lock().unwrap().insert(process.id, process);
-    }
-
-    pub(super) fn remove_process(&self, id: u64) -> Option<Arc<Process>> {
-        self.processes.lock().unwrap().remove(&id)
-    }
-
-    /// The node with this id, if it runs as a member.
-    pub(super) fn node(&self, id: u64) -> Option<Arc<Node>> {
-        self.process(id)?.node()
-    }
-
-    /// All nodes that run as members.
-    pub(super) fn nodes(&self) -> Vec<Arc<Node>> {
-        self.processes.lock().unwrap().values().filter_map(|process| process.node()).collect()
-    }
-
-    /// A running node that takes itself for the leader.
-    pub(super) fn leader(&self) -> Option<Arc<Node>> {
-        self.nodes().into_iter().find(|node| node.is_leader())
-    }
-
-    /// A task group for a new process.
-    pub(super) fn new_group(&self) -> u32 {
-        let mut last = self.last_group.lock().unwrap();
-        *last += 1;
-        *last
-    }
-
-    pub(super) fn conditions(&self) -> Conditions {
-        *self.conditions.lock().unwrap()
-    }
-
-    pub(super) fn set_conditions(&self, conditions: Conditions) {
-        *self.conditions.lock().unwrap() = conditions;
-    }
-
-    /// The link from one host to another.
     pub(super) fn link(&self, from: u64, to: u64) -> Link {
-        self.links.lock().unwrap().get(&(from, to)).copied().unwrap_or_default()
+        self.links.borrow().get(&(from, to)).copied().unwrap_or_default()
     }
 
-    pub(super) fn change_link(&self, from: u64, to: u64, change: impl FnOnce(&mut Link)) {
-        change(self.links.lock().unwrap().entry((from, to)).or_default());
+    /// The number of events of one kind so far.
+    pub(super) fn count_of(&self, event: &str) -> u64 {
+        self.outcome.borrow().counts.of(event)
     }
 
-    pub(super) fn change_all_links(&self, change: impl Fn(&mut Link)) {
-        for from in self.hosts.numbers() {
-            for to in self.hosts.numbers() {
-                self.change_link(from, to, &change);
-            }
+    pub(super) fn reach_limit(&self, limit: Limit) {
+        if !self.options.ignores_limits && self.reached_limit.replace(Some(limit)).is_none() {
+            count("limit reached", 0, (limit as u64, 0));
         }
     }
+}
 
-    pub(super) fn heal_links(&self) {
-        self.links.lock().unwrap().clear();
-    }
+pub(super) fn change_link(from: &Host, to: &Host, change: impl FnOnce(&mut Link)) {
+    change(world().links.borrow_mut().entry((from.number, to.number)).or_default());
+}
 
-    /// The wall clock of a node's host.
-    pub(super) fn wall_us(&self, id: u64) -> u64 {
-        let clocks = self.clocks.lock().unwrap()[&self.host_of(id)];
-        let since = with_drift(executor::elapsed(), clocks.wall_ppm) + clocks.offset_us;
-        WALL_AT_START_US.saturating_add_signed(since)
-    }
+/// Cuts the links between two hosts in both directions.
+pub(super) fn disconnect(first: &Host, second: &Host) {
+    change_link(first, second, |link| link.is_cut = true);
+    change_link(second, first, |link| link.is_cut = true);
+}
 
-    /// Sets the wall clock of a host forward or back.
-    pub(super) fn jump_clock(&self, host: u64, by_us: i64) {
-        self.clocks.lock().unwrap().get_mut(&host).unwrap().offset_us += by_us;
-    }
-
-    /// The monotonic clock of a node's host, in microseconds since this call.
-    pub(super) fn monotonic_clock(&self, id: u64) -> impl Fn() -> u64 + Send + Sync + 'static {
-        let (ppm, start) = (self.clocks.lock().unwrap()[&self.host_of(id)].monotonic_ppm, executor::now());
-        move || with_drift(executor::now() - start, ppm).unsigned_abs()
-    }
-
-    /// Adds an event to the trace.
-    pub(super) fn trace(&self, event: &'static str, node: u64, detail: (u64, u64)) {
-        let mut events = self.events.lock().unwrap();
-        (executor::elapsed(), event, node, detail).hash(&mut events.hash);
-        if self.options.is_verbose {
-            eprintln!("{:>12?}  {event:<28} node {node}  {} {}", executor::elapsed(), detail.0, detail.1);
+pub(super) fn change_all_links(change: impl Fn(&mut Link)) {
+    for from in hosts::in_use() {
+        for to in hosts::other_than(&from) {
+            change_link(&from, &to, &change);
         }
     }
+}
 
-    /// Adds an event to the trace and counts it.
-    pub(super) fn count(&self, event: &'static str, node: u64, detail: (u64, u64)) {
-        self.trace(event, node, detail);
-        *self.events.lock().unwrap().counts.0.entry(event).or_default() += 1;
+pub(super) fn heal_links() {
+    trace("links healed", 0, (0, 0));
+    world().links.take();
+}
+
+/// Adds an event of a host to the trace.
+pub(super) fn trace(event: &str, host: u64, detail: (u64, u64)) {
+    let world = world();
+    (executor::elapsed(), host, detail).hash(&mut *world.trace.borrow_mut());
+    if world.options.is_verbose {
+        eprintln!("{:>9.3?} n{host} {event} {} {}", executor::elapsed(), detail.0, detail.1);
     }
+}
 
-    /// Reports a violated invariant, which ends the run. The first one counts.
-    pub(super) fn fail(&self, invariant: Invariant, message: impl Into<String>) {
-        let mut events = self.events.lock().unwrap();
-        if events.violation.is_none() {
-            let message = format!("{:?}: {}", executor::elapsed(), message.into());
-            if self.options.is_verbose {
-                eprintln!("VIOLATED: {invariant}: {message}");
-            }
-            events.violation = Some((invariant, message));
-        }
-        executor::stop();
+/// Adds an event to the trace and counts it.
+pub(super) fn count(event: &'static str, host: u64, detail: (u64, u64)) {
+    trace(event, host, detail);
+    *world().outcome.borrow_mut().counts.0.entry(event).or_default() += 1;
+}
+
+/// Reports a violated invariant, which ends the run unless a [`Limit`] excludes the invariant.
+pub(super) fn fail(invariant: Invariant, message: String) {
+    let world = world();
+    if world.reached_limit.get().is_some_and(|limit| limit.excludes(invariant)) {
+        return;
     }
+    world.outcome.borrow_mut().violation.get_or_insert((invariant, format!("{:?}: {message}", executor::elapsed())));
+    executor::stop();
+}
 
-    /// Ends the run if an invariant doesn't hold.
-    pub(super) fn check(&self, invariant: Invariant, holds: bool, message: impl FnOnce() -> String) {
-        if !holds {
-            self.fail(invariant, message());
-        }
-    }
-
-    /// The hash of the trace, the event counts, and the violated invariant.
-    pub(super) fn outcome(&self) -> (u64, EventCounts, Option<(Invariant, String)>) {
-        let events = self.events.lock().unwrap();
-        (events.hash.finish(), events.counts.clone(), events.violation.clone())
-    }
-
-    /// Drops all processes, which hold references to the world.
-    pub(super) fn clear(&self) {
-        let processes = std::mem::take(&mut *self.processes.lock().unwrap());
-        drop(processes);
+/// Calls [`fail`] unless an invariant holds.
+pub(super) fn check(invariant: Invariant, holds: bool, message: impl FnOnce() -> String) {
+    if !holds {
+        fail(invariant, message());
     }
 }

@@ -6,13 +6,15 @@
 
 use crate::config::Limits;
 use crate::entry_codec;
-use crate::runtime::{micros, panic_message};
+use crate::environment;
+use crate::runtime::panic_message;
 use crate::state::change_history::ChangeHistory;
 use crate::state::cluster_clock::ClusterClock;
 use crate::state::dropped_reports::{DropCause, Producer};
-use crate::state::published::{MonotonicClock, Published, StateDigest, StateSummary};
+use crate::state::published::{Published, StateDigest, StateSummary};
 use crate::types::{Entry, Membership, Payload, Proposal, Reply, SnapshotMeta, log_pos};
 use arc_swap::ArcSwap;
+use futures::FutureExt;
 use parking_lot::Mutex;
 use prefixd_index::command::Command;
 use prefixd_index::shares::{EntryWeights, TenantMemory};
@@ -22,10 +24,11 @@ use prefixd_index::{
 };
 use prefixd_storage::{CodecError, LogPos};
 use std::io;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::time::Instant;
 
 /// Jobs that may wait for the thread.
 const QUEUE_JOBS: usize = 64;
@@ -164,32 +167,10 @@ impl ApplyHandle {
         limits: &Limits,
         on_panic: impl FnOnce(String) + Send + 'static,
     ) -> io::Result<Self> {
-        let started = Instant::now();
-        let mono = move || micros(started.elapsed());
-        let (handle, thread) = Self::prepare(state, limits, Box::new(mono));
-        std::thread::Builder::new().name("prefixd-index".into()).spawn(move || {
-            let run = std::panic::AssertUnwindSafe(|| thread.run());
-            if let Err(panic) = std::panic::catch_unwind(run) {
-                on_panic(format!("the apply thread panicked: {}", panic_message(&*panic)));
-            }
-        })?;
-        Ok(handle)
-    }
-
-    /// Assigns this handle and its future clones to a new Raft instance. Returns the sender of
-    /// [`Self::instance_stopped`], which is closed once all of these handles are dropped.
-    pub(crate) fn begin_instance(&mut self) -> watch::Sender<bool> {
-        let stop_signal = watch::Sender::new(false);
-        self.instance_stopped = stop_signal.subscribe();
-        stop_signal
-    }
-
-    /// Creates the handle and the thread's state, without starting a thread.
-    pub(crate) fn prepare(state: AppliedState, limits: &Limits, mono: MonotonicClock) -> (Self, ApplyThread) {
         let published = Arc::new(Published {
             view: ArcSwap::from_pointee(state.index.view()),
             clock: ClusterClock::default(),
-            mono,
+            started_at: Instant::now(),
             applied: watch::Sender::new(state.applied.map_or(0, |pos| pos.index)),
             snapshot_ended: Notify::new(),
             summary: Mutex::default(),
@@ -205,7 +186,20 @@ impl ApplyHandle {
         // Publish the state before anything can read it. Raft asks at once for the applied index, and would apply the
         // whole log again if it were 0.
         let thread = ApplyThread::new(state, limits, published.clone(), queue);
-        (Self { jobs, published, instance_stopped: watch::Sender::new(false).subscribe() }, thread)
+        environment::spawn_thread("prefixd-index", async move {
+            if let Err(panic) = AssertUnwindSafe(thread.run()).catch_unwind().await {
+                on_panic(format!("the apply thread panicked: {}", panic_message(&*panic)));
+            }
+        })?;
+        Ok(Self { jobs, published, instance_stopped: watch::Sender::new(false).subscribe() })
+    }
+
+    /// Assigns this handle and its future clones to a new Raft instance. Returns the sender of
+    /// [`Self::instance_stopped`], which is closed once all of these handles are dropped.
+    pub(crate) fn begin_instance(&mut self) -> watch::Sender<bool> {
+        let stop_signal = watch::Sender::new(false);
+        self.instance_stopped = stop_signal.subscribe();
+        stop_signal
     }
 
     /// Sends a job to the thread, and waits for its reply.
@@ -234,11 +228,9 @@ impl ApplyHandle {
 
     /// Returns the next records of a snapshot. Blocking.
     pub(crate) fn next_slice(&self, point: &SnapshotPoint, max_entries: usize) -> Result<TimedSlice, SliceError> {
-        let (reply, receive) = oneshot::channel();
         let id = point.id.ok_or(SliceError::Aborted)?;
-        let job = Job::NextSlice { id, max_entries, reply };
-        self.jobs.blocking_send(job).map_err(|_| SliceError::ThreadEnded)?;
-        receive.blocking_recv().map_err(|_| SliceError::ThreadEnded)?
+        let slice = self.call(|reply| Job::NextSlice { id, max_entries, reply });
+        environment::block_on(slice).map_err(|_| SliceError::ThreadEnded)?
     }
 
     /// Ends a snapshot, complete or not.
@@ -283,7 +275,7 @@ fn removed_entries(applied: &Applied) -> u64 {
 }
 
 /// State of the apply thread.
-pub(crate) struct ApplyThread {
+struct ApplyThread {
     state: AppliedState,
     published: Arc<Published>,
     /// Holds the counters of the summary. [`ApplyThread::publish`] fills in its other fields.
@@ -316,8 +308,8 @@ impl ApplyThread {
         thread
     }
 
-    fn run(mut self) {
-        while let Some(job) = self.queue.blocking_recv() {
+    async fn run(mut self) {
+        while let Some(job) = self.queue.recv().await {
             let has_entries = matches!(job, Job::Apply { .. });
             let began_us = self.published.mono_us();
             self.handle_job(job);
@@ -569,27 +561,6 @@ mod tests {
     use super::*;
     use prefixd_index::command::{Probe, StampedCommand};
 
-    impl ApplyHandle {
-        /// Returns the next records of a snapshot, without blocking, for simulations.
-        pub(crate) async fn next_slice_async(
-            &self,
-            point: &SnapshotPoint,
-            max_entries: usize,
-        ) -> Result<TimedSlice, SliceError> {
-            let id = point.id.ok_or(SliceError::Aborted)?;
-            self.call(|reply| Job::NextSlice { id, max_entries, reply }).await.map_err(|_| SliceError::ThreadEnded)?
-        }
-    }
-
-    impl ApplyThread {
-        /// Runs the jobs in a task instead of a thread, for simulations.
-        pub(crate) async fn run_as_task(mut self) {
-            while let Some(job) = self.queue.recv().await {
-                self.handle_job(job);
-            }
-        }
-    }
-
     #[tokio::test]
     async fn a_large_index_is_freed_before_a_snapshot_is_loaded() {
         for (memory_bytes, expected_entries) in [(1 << 30, 1), (1_000, 0)] {
@@ -615,12 +586,12 @@ mod tests {
         let (reply, receive) = oneshot::channel();
         drop(receive);
         assert!(handle.jobs.send(Job::BeginSnapshotIfIdle { preimage_limit: 1, reply }).await.is_ok());
-        assert!(handle.next_slice_async(&point, 1).await.is_ok());
+        assert!(handle.next_slice(&point, 1).is_ok());
     }
 
     #[test]
     fn keeps_only_the_latest_audits_and_digests() {
-        let (handle, _thread) = ApplyHandle::prepare(AppliedState::empty(7), &Limits::default(), Box::new(|| 0));
+        let handle = ApplyHandle::start(AppliedState::empty(7), &Limits::default(), |_| {}).unwrap();
         let published = &handle.published;
         for index in 1..=20_000_u64 {
             published.push_audit(index, index.into());

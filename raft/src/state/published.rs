@@ -1,6 +1,7 @@
 //! What the apply thread publishes for readers: the view of the index, the cluster time, recent digests and counters.
 //! Readers never wait for a *job* of that thread, such as applying entries: the locks here are held only briefly.
 
+use crate::runtime::micros;
 use crate::state::apply_load::ApplyLoad;
 use crate::state::change_history::ChangeHistory;
 use crate::state::cluster_clock::ClusterClock;
@@ -16,6 +17,7 @@ use prefixd_storage::LogPos;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 /// Number of recent digests that are kept for operators.
 const MAX_DIGESTS: usize = 16_384;
@@ -57,15 +59,12 @@ pub(crate) struct StateSummary {
     pub(crate) evictions: EvictionCounts,
 }
 
-/// Returns the process's monotonic clock in microseconds, from any origin.
-pub(crate) type MonotonicClock = Box<dyn Fn() -> u64 + Send + Sync>;
-
 /// The state that the apply thread shares. The fields are updated one by one, so two of them may reflect different log
 /// indexes.
 pub(crate) struct Published {
     pub(crate) view: ArcSwap<View>,
     pub(crate) clock: ClusterClock,
-    pub(super) mono: MonotonicClock,
+    pub(super) started_at: Instant,
     pub(super) applied: watch::Sender<u64>,
     /// Notifies all waiters when the thread has completed or aborted a snapshot.
     pub(crate) snapshot_ended: Notify,
@@ -85,7 +84,7 @@ pub(crate) struct Published {
 impl Published {
     /// Monotonic clock of the process in microseconds.
     pub(crate) fn mono_us(&self) -> u64 {
-        (self.mono)()
+        micros(self.started_at.elapsed())
     }
 
     /// Current cluster time.

@@ -5,7 +5,7 @@
 //! An invalid generation is *set aside*: it is renamed, so that it is no longer loaded or sent.
 
 use crate::entry_codec;
-use crate::runtime::blocking;
+use crate::environment::{self, blocking, blocking_write};
 use crate::state::apply_thread::SnapshotPoint;
 use crate::transport::limits::transfer_time;
 use crate::types::{SnapshotMeta, StoredMembership, log_id};
@@ -81,7 +81,7 @@ impl SnapshotFile {
     ) -> impl Stream<Item = wire::SnapshotChunk> + use<> {
         let (sender, receiver) = mpsc::channel(CHUNKS_AHEAD);
         let generation = self.0.clone();
-        tokio::task::spawn_blocking(move || {
+        environment::spawn_blocking(move || {
             if let Err(error) = send_chunks(&generation, head, &sender) {
                 handle_unreadable(&store, &generation, &error);
             }
@@ -270,7 +270,7 @@ pub(crate) async fn receive<E: Into<BoxError>>(
     if record_count != manifest.records {
         return Err(invalid_data(Mismatch::Records { found: record_count, expected: manifest.records }));
     }
-    blocking(move || publish(writer, manifest)).await
+    blocking_write(move || publish(writer, manifest)).await
 }
 
 fn put_all(mut writer: SnapshotWriter, records: &[bytes::Bytes]) -> io::Result<SnapshotWriter> {

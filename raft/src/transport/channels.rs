@@ -4,6 +4,7 @@
 //! addresses of host names. With mutual TLS, a peer's certificate must be valid for the host name in its address.
 
 use crate::config::Peer;
+use crate::environment::{self, Channel};
 use crate::transport::address_book::AddressBook;
 use crate::transport::checked_stream::CheckedStream;
 use crate::transport::limits::{BULK_STALL_TIMEOUT, KEEPALIVE_TIMEOUT, PING_INTERVAL, STALL_TIMEOUT, limit_stalls};
@@ -17,13 +18,14 @@ use prefixd_proto::node::node_client::NodeClient;
 use socket2::SockRef;
 use std::collections::HashMap;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tonic::codegen::http::Uri;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 use tower::service_fn;
 
 /// Maximum size of a message on the node port.
@@ -99,29 +101,15 @@ impl Dialer {
         if channels.len() >= MAX_CHANNELS {
             channels.clear();
         }
-        let channel = self.new_channel(addr, purpose)?;
-        channels.insert(key, channel.clone());
-        Ok(channel)
-    }
-
-    fn new_channel(&self, addr: &str, purpose: Purpose) -> Result<Channel, PeerError> {
-        let endpoint = Endpoint::from_shared(format!("http://{addr}"))
-            .map_err(|error| PeerError::InvalidAddress(Arc::new(error)))?
-            .http2_keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-            .keep_alive_while_idle(true);
         let stall_timeout = match purpose {
             Purpose::Bulk => BULK_STALL_TIMEOUT,
             Purpose::Raft | Purpose::Requests | Purpose::Live => STALL_TIMEOUT,
         };
-        let connector = Connector { resolver: self.resolver.clone(), addr: addr.to_owned(), stall_timeout };
-        Ok(match self.tls.clone() {
-            Some(tls) => {
-                let connect = move |_: Uri| connector.clone().connect_tls(tls.clone());
-                endpoint.connect_with_connector_lazy(service_fn(connect))
-            }
-            None => endpoint.connect_with_connector_lazy(service_fn(move |_: Uri| connector.clone().connect_plain())),
-        })
+        let resolver = self.resolver.clone();
+        let connector = Connector { resolver, addr: addr.to_owned(), stall_timeout, tls: self.tls.clone() };
+        let channel = Channel::try_from(connector)?;
+        channels.insert(key, channel.clone());
+        Ok(channel)
     }
 
     /// Drops the channels to an address at which the wrong node has answered. The next connection prefers another IP
@@ -145,13 +133,42 @@ impl Dialer {
 
 /// Opens the connections of one channel.
 #[derive(Clone)]
-struct Connector {
+pub(crate) struct Connector {
     resolver: Arc<Resolver>,
     addr: String,
-    stall_timeout: Duration,
+    /// Time without an answer after which a connection fails.
+    pub(crate) stall_timeout: Duration,
+    tls: Option<ClientTls>,
+}
+
+impl TryFrom<Connector> for environment::real::Channel {
+    type Error = PeerError;
+
+    fn try_from(connector: Connector) -> Result<Self, PeerError> {
+        let endpoint = Endpoint::from_shared(format!("http://{}", connector.addr))
+            .map_err(|error| PeerError::InvalidAddress(Arc::new(error)))?
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+            .keep_alive_while_idle(true);
+        Ok(match connector.tls.clone() {
+            Some(tls) => {
+                let connect = move |_: Uri| connector.clone().connect_tls(tls.clone());
+                endpoint.connect_with_connector_lazy(service_fn(connect))
+            }
+            None => endpoint.connect_with_connector_lazy(service_fn(move |_: Uri| connector.clone().connect_plain())),
+        })
+    }
 }
 
 impl Connector {
+    /// Connects to one of the peer's IP addresses with `dial`.
+    pub(crate) async fn connect<S, F>(&self, dial: impl Fn(SocketAddr) -> F) -> io::Result<S>
+    where
+        F: Future<Output = io::Result<S>>,
+    {
+        within_connect_timeout("no connection", self.resolver.connect(&self.addr, dial)).await
+    }
+
     async fn connect_plain(self) -> io::Result<TokioIo<CheckedStream<TcpStream>>> {
         let tcp = self.connect_tcp().await?;
         Ok(TokioIo::new(CheckedStream::new(tcp, self.stall_timeout)))
@@ -171,7 +188,7 @@ impl Connector {
     }
 
     async fn connect_tcp(&self) -> io::Result<TcpStream> {
-        let tcp = within_connect_timeout("no connection", self.resolver.connect(&self.addr)).await?;
+        let tcp = self.connect(TcpStream::connect).await?;
         tcp.set_nodelay(true)?;
         limit_stalls(&SockRef::from(&tcp), self.stall_timeout);
         Ok(tcp)

@@ -10,7 +10,7 @@
 //!
 //! The history is also stored on disk, because a copy is most often restored while all nodes are stopped.
 
-use crate::types::{RaftTypes, log_pos, pos_from_wire, pos_to_wire};
+use crate::types::{TypeConfig, log_pos, pos_from_wire, pos_to_wire};
 use openraft::{RaftMetrics, ServerState};
 use parking_lot::Mutex;
 use prefixd_proto::node as wire;
@@ -117,7 +117,7 @@ impl DiskHistory {
 
     /// On a leader, records the committed entries that each member has acknowledged. This includes the leader's own
     /// disk, so that its peers can check that disk later.
-    pub(crate) fn record_replication<C: RaftTypes>(&self, metrics: &RaftMetrics<C>) {
+    pub(crate) fn record_replication(&self, metrics: &RaftMetrics<TypeConfig>) {
         if metrics.state == ServerState::Leader {
             self.record_vote(metrics.id, metrics.current_term);
         }

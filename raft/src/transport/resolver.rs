@@ -6,17 +6,18 @@
 //!
 //! A *target* is a peer's host:port, and an *address* is an IP address and port at which it may be reached.
 
+use crate::environment;
 use crate::finding_codes as codes;
 use futures::StreamExt;
+use futures::TryFutureExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use prefixd_proto::finding::{Finding, Severity};
 use std::collections::{BTreeMap, HashMap};
 use std::io;
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 /// Shortest pause between two lookups of a target while connections are attempted.
@@ -137,7 +138,7 @@ impl Host {
 impl Default for Resolver {
     /// Uses the resolver of the operating system.
     fn default() -> Self {
-        Self::new(|target| Ok(target.to_socket_addrs()?.collect()))
+        Self::new(environment::lookup_host)
     }
 }
 
@@ -169,13 +170,16 @@ impl Resolver {
         self.start_lookup(target, &self.host(target), BACKGROUND_LOOKUP_PAUSE);
     }
 
-    /// Connects to `target`. Attempts at the known addresses start [`HEAD_START`] apart, and the first connection
-    /// wins. The caller must limit the time.
+    /// Connects to `target` with `dial`. Attempts at the known addresses start [`HEAD_START`] apart, and the first
+    /// connection wins. The caller must limit the time.
     ///
     /// # Errors
     /// All known addresses have failed, even if a lookup is in flight; or no address is known, and the lookup has
     /// failed.
-    pub(crate) async fn connect(&self, target: &str) -> io::Result<TcpStream> {
+    pub(crate) async fn connect<S, F>(&self, target: &str, dial: impl Fn(SocketAddr) -> F) -> io::Result<S>
+    where
+        F: Future<Output = io::Result<S>>,
+    {
         let host = self.host(target);
         let mut attempts = FuturesUnordered::new();
         let mut tried_at: HashMap<SocketAddr, Instant> = HashMap::new();
@@ -187,7 +191,7 @@ impl Resolver {
             let next = addresses.into_iter().find(is_due);
             if let Some(addr) = next {
                 tried_at.insert(addr, Instant::now());
-                attempts.push(TcpStream::connect(addr));
+                attempts.push(dial(addr).map_ok(move |socket| (addr, socket)));
             }
             // Without an attempt in flight, give up if anything has failed. Otherwise keep waiting for the lookup.
             if attempts.is_empty()
@@ -196,10 +200,11 @@ impl Resolver {
                 return Err(error);
             }
             tokio::select! {
+                biased;
                 Some(attempt) = attempts.next() => match attempt {
-                    Ok(tcp) => {
-                        host.lock().connected = tcp.peer_addr().ok();
-                        return Ok(tcp);
+                    Ok((addr, socket)) => {
+                        host.lock().connected = Some(addr);
+                        return Ok(socket);
                     }
                     Err(error) => connect_error = Some(error),
                 },
@@ -234,7 +239,7 @@ impl Resolver {
         let lookup = self.lookup.clone();
         let target = target.to_owned();
         let host = host.clone();
-        tokio::task::spawn_blocking(move || {
+        environment::spawn_blocking(move || {
             let result = lookup(&target);
             host.lock().finish_lookup(started, result);
         });

@@ -8,6 +8,7 @@
 //! A *submission* is the deltas of one caller for one tenant. It can span several parts, and a part can hold several
 //! submissions.
 
+use crate::environment::Handle;
 use crate::state::published::Published;
 use crate::state::tenant_costs::cost_in_blocks;
 use crate::write::early_acks::EarlyAck;
@@ -18,7 +19,6 @@ use parking_lot::Mutex;
 use prefixd_index::delta::{Delta, EntryGroup, Update};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
-use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 

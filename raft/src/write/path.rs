@@ -46,7 +46,7 @@ impl WritePath {
         let published = context.state.published.clone();
         let background_commands = context.failures.operation("commit sweeps, audits and parameters");
         let dispatcher = Dispatcher::start(context);
-        let ingest_queues = IngestQueues::start(dispatcher.clone(), limits, rand::random, &stopped);
+        let ingest_queues = IngestQueues::start(dispatcher.clone(), limits, &stopped);
         Self {
             dispatcher,
             ingest: FairShare::new(ingest_queues, published, limits.max_pending_bytes),

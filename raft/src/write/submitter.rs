@@ -1,17 +1,17 @@
 //! Submits a command to the leader, and retries until it is committed or its deadline has passed.
 
 use crate::retry::Backoff;
-use crate::runtime::Runtime;
 use crate::write::error::{CommittedCommand, ProposeError, ProposeResult, SubmitError, Unavailable};
 use prefixd_index::command::Command;
+use prefixd_net::environment::random;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Pauses between the attempts of a write to reach the leader or a quorum.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 
-/// A node's access to the leader, which may be the node itself. The simulation has its own implementation.
-pub(crate) trait CommandSubmitter: Runtime {
+/// A node's access to the leader, which may be the node itself.
+pub(crate) trait CommandSubmitter: Send + Sync + 'static {
     /// Makes one attempt to commit a command of about `bytes` bytes.
     fn submit_once(
         &self,
@@ -41,7 +41,7 @@ pub(crate) async fn submit_with_retry<C: CommandSubmitter>(
     let mut backoff = BACKOFF;
     let mut last_error = SubmitError::Unavailable(Unavailable::NotSent);
     // The process may have been paused at any point, so the time is checked before each attempt.
-    while submitter.now() < deadline {
+    while Instant::now() < deadline {
         // Created first, so that it also notices an election during the attempt.
         let next_leader = submitter.next_leader();
         last_error = match submitter.submit_once(make_command(), bytes, deadline).await {
@@ -53,14 +53,14 @@ pub(crate) async fn submit_with_retry<C: CommandSubmitter>(
             Err(ProposeError::NotLeader(_)) => Unavailable::NoLeader.into(),
             Err(ProposeError::Submit(error @ (SubmitError::QueueFull(_) | SubmitError::Unavailable(_)))) => error,
         };
-        let pause = backoff.pause(submitter.random_fraction());
-        if submitter.now() + pause >= deadline {
+        let pause = backoff.pause(random());
+        if Instant::now() + pause >= deadline {
             break;
         }
         tokio::select! {
             biased;
             () = next_leader => backoff.reset(),
-            () = submitter.sleep(pause) => {}
+            () = tokio::time::sleep(pause) => {}
         }
     }
     Err(last_error)

@@ -2,21 +2,11 @@
 //! voters, so that a slow clock, or a cluster that was stopped for an hour, catches up at once, and a fast clock
 //! doesn't move the cluster ahead.
 
-use crate::state::cluster_clock::ClusterTimeSource;
-use crate::state::published::Published;
+use crate::context::Context;
+use crate::runtime::{micros, wall_us};
+use crate::state::cluster_clock::{ClusterTimeSource, median_wall_us};
+use futures::StreamExt;
 use tokio::sync::Mutex;
-
-/// Clocks that the timestamps are computed from.
-pub(crate) trait Clocks {
-    /// Current term.
-    fn term(&self) -> u64;
-    /// Source of the cluster time and the monotonic clock.
-    fn published(&self) -> &Published;
-    /// Wall clock towards which the cluster time is slewed.
-    fn wall_us(&self) -> u64;
-    /// Median wall clock of the voters that answer, including this node; `None` if fewer than a quorum answer.
-    fn median_wall_clock(&self) -> impl Future<Output = Option<u64>> + Send;
-}
 
 /// Creates timestamps. The lock is held while the voters are asked, so that no timestamp precedes their answer.
 #[derive(Default)]
@@ -34,20 +24,46 @@ struct LeaderTerm {
 
 impl Timestamps {
     /// Returns the timestamp for a command that is proposed now.
-    pub(crate) async fn next(&self, node: &impl Clocks) -> u64 {
+    pub(crate) async fn next(&self, context: &Context) -> u64 {
+        let published = &context.state.published;
         let mut leader_term = self.leader_term.lock().await;
-        let term = node.term();
+        let term = context.term().unwrap_or(0);
         if leader_term.term != term {
-            let published = node.published();
             let time_source = ClusterTimeSource::new(published.now_us(), published.mono_us());
             *leader_term = LeaderTerm { term, time_source };
         }
         // Without a quorum of clocks, cluster time continues without the step, and the next command tries again.
         if leader_term.time_source.wants_median()
-            && let Some(median_us) = node.median_wall_clock().await
+            && let Some(median_us) = median_wall_clock(context).await
         {
-            leader_term.time_source.set_median(median_us, node.published().mono_us());
+            leader_term.time_source.set_median(median_us, published.mono_us());
         }
-        leader_term.time_source.stamp(node.wall_us(), node.published().mono_us())
+        let target_us = recent_median(context).unwrap_or_else(wall_us);
+        leader_term.time_source.stamp(target_us, published.mono_us())
     }
+}
+
+/// Median wall clock of the voters that answer, including this node; `None` if fewer than a quorum answer.
+async fn median_wall_clock(context: &Context) -> Option<u64> {
+    if let Some(median_us) = recent_median(context) {
+        return Some(median_us);
+    }
+    let others = context.other_voters()?;
+    let voters = others.len() + 1;
+    let answers: Vec<_> = context.peers.ask_all(others).collect().await;
+    let answered = answers.into_iter().filter_map(|(_, answer)| answer.ok());
+    median_with_own_clock(answered.map(|status| status.wall_us).collect(), voters)
+}
+
+/// Estimates the median from the recent statuses and their ages; `None` if they don't cover a quorum.
+fn recent_median(context: &Context) -> Option<u64> {
+    let others = context.other_voters()?;
+    let recent = others.values().filter_map(|peer| context.peers.recent(peer));
+    let estimated = recent.map(|sample| sample.status.wall_us.saturating_add(micros(sample.received_at.elapsed())));
+    median_with_own_clock(estimated.collect(), others.len() + 1)
+}
+
+fn median_with_own_clock(mut clocks_us: Vec<u64>, voters: usize) -> Option<u64> {
+    clocks_us.push(wall_us());
+    median_wall_us(&clocks_us, voters)
 }

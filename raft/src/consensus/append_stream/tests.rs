@@ -1,7 +1,7 @@
 use super::*;
 use crate::Node;
 use crate::consensus::peer_link::Network;
-use crate::election::task::Voter;
+use crate::node::elections::observe;
 use crate::test_nodes::{config, eventually, ready, report_entry};
 use crate::transport::channels::Dialer;
 use crate::transport::peer_identity::PeerIdentity;
@@ -174,7 +174,7 @@ async fn a_low_disk_accepts_heartbeats_but_no_entries_snapshots_or_proposals() {
     let context = &node.inner.context;
     eventually("a cluster", || context.raft().is_some() && !context.members().is_empty()).await;
     eventually("a low disk", || context.disk_space.is_low()).await;
-    assert!(!Voter::has_disk_space(&*node.inner));
+    assert!(!observe(&node.inner, &context.raft().unwrap()).may_lead);
     let dispatcher = &node.inner.write.dispatcher;
     assert!(matches!(dispatcher.check_local(), Err(SubmitError::NoDiskSpace(_))));
     let proposed = dispatcher.propose_as_leader(Command::Audit, 1).await;

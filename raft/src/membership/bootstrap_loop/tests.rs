@@ -3,12 +3,9 @@
 use super::*;
 use crate::config::{BootstrapMode, Timing};
 use crate::membership::peers::JoinRequest;
+use crate::test_nodes::block_on;
 use crate::transport::limits::call_timeout;
-use futures::executor::block_on;
-use rand::SeedableRng;
-use rand::rngs::StdRng;
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 struct Empty1;
 
@@ -43,7 +40,6 @@ impl Peers for Answering {
     async fn join(&self, _peer: &Peer, ask: &JoinRequest) -> Result<JoinAnswer, AskError> {
         Ok(JoinAnswer::Refused { reason: format!("no place for {}", ask.name) })
     }
-    async fn sleep(&self, _duration: Duration) {}
 }
 
 fn answer(name: &str, node_id: u64, state: PeerState) -> PeerAnswer {
@@ -74,7 +70,7 @@ fn bootstrapper(b: Option<PeerAnswer>, c: Option<PeerAnswer>) -> Bootstrapper<An
 }
 
 fn fails(bootstrapper: &Bootstrapper<Answering, Empty1>) -> BootstrapError {
-    block_on(bootstrapper.bootstrap(&mut StdRng::seed_from_u64(0))).unwrap_err()
+    block_on(bootstrapper.bootstrap()).unwrap_err()
 }
 
 #[test]
@@ -107,7 +103,6 @@ fn ignores_implausible_answers() {
 fn futures_are_send() {
     fn can<T: Send>(_: T) {}
     let bootstrapper = bootstrapper(None, None);
-    let mut rng = StdRng::seed_from_u64(0);
-    can(bootstrapper.bootstrap(&mut rng));
-    can(bootstrapper.become_voter(7, &mut rng));
+    can(bootstrapper.bootstrap());
+    can(bootstrapper.become_voter(7));
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 impl<D: Disk> BootstrapState<D> {
-    /// Answer of a node whose Raft does not run yet to a peer that asks for its state. The simulation uses it too.
+    /// Answer of a node whose Raft does not run yet to a peer that asks for its state.
     pub(crate) fn peer_state(&self) -> PeerState {
         let state = self.state();
         match (state.cluster_id, state.promise) {

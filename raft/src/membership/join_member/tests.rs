@@ -6,14 +6,11 @@ use crate::membership::bootstrap_decision::{DiskState, NodeIdentity};
 use crate::membership::bootstrap_state::{BootstrapState, DiskFailure};
 use crate::membership::peers::{PeerAnswer, PromiseAnswer};
 use crate::membership::promise::Promise;
+use crate::test_nodes::block_on;
 use crate::transport::limits::call_timeout;
-use futures::executor::block_on;
-use rand::SeedableRng;
-use rand::rngs::StdRng;
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 use tokio::sync::watch;
 
 struct Member5;
@@ -59,8 +56,6 @@ impl Peers for Script {
             }
         }
     }
-    /// Sleeps end at once.
-    async fn sleep(&self, _duration: Duration) {}
 }
 
 fn bootstrapper(script: &[(&str, Vec<Result<JoinAnswer, AskError>>)]) -> Bootstrapper<Script, Member5> {
@@ -88,7 +83,7 @@ fn leader(name: &str, addr: &str) -> Result<JoinAnswer, AskError> {
 
 /// Returns the addresses that were asked until the node was a voter.
 fn run(bootstrapper: &Bootstrapper<Script, Member5>) -> Result<String, BootstrapError> {
-    let outcome = block_on(bootstrapper.become_voter(7, &mut StdRng::seed_from_u64(0)));
+    let outcome = block_on(bootstrapper.become_voter(7));
     let requested = bootstrapper.net.requested.lock().unwrap().join(" ");
     outcome.map(|()| requested)
 }

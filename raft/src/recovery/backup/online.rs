@@ -2,6 +2,7 @@
 //! of it, and then proposes its content as [ordinary log entries](prefixd_index::restore), one at a time.
 
 use crate::context::Context;
+use crate::environment;
 use crate::finding_codes as codes;
 use crate::recovery::backup::check::{check_feature_level, verify_records};
 use crate::recovery::backup::error::RestoreError;
@@ -9,6 +10,8 @@ use crate::recovery::backup::expiry::Expiry;
 use crate::recovery::backup::transfer::{MAX_STALL, headroom_bytes, unlinked_file};
 use crate::state::snapshot_codec::decode_record;
 use crate::write::path::WritePath;
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt};
 use prefixd_index::command::Command;
 use prefixd_index::overrides::EngineOverrides;
@@ -17,6 +20,7 @@ use prefixd_index::restore::{RestoreAction, RestoreStep};
 use prefixd_index::template::{TemplateChange, TemplateId};
 use prefixd_index::{SnapshotRecord, View};
 use prefixd_net::audit::AuditLine;
+use prefixd_net::environment::random;
 use prefixd_proto::admin::restore_plan::Counts;
 use prefixd_proto::admin::{RestorePlan, RestoreProgress, RestoreRequest};
 use prefixd_proto::finding::{Finding, Severity};
@@ -30,7 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, watch};
-use tokio::task::JoinHandle;
+use tokio::task::JoinError;
 use tonic::{Status, Streaming};
 
 /// Name of the temporary file until it is unlinked.
@@ -65,7 +69,7 @@ impl Restores {
         let (progress, latest) = watch::channel(RestoreProgress::default());
         let context = Arc::clone(&self.write.dispatcher.context);
         let restore = Restore { context, write: Arc::clone(&self.write), runtime: Handle::current(), progress };
-        let task = tokio::spawn(run_in_turn(Arc::clone(&self.turn), restore, upload, audit_line));
+        let task = environment::spawn(run_in_turn(Arc::clone(&self.turn), restore, upload, audit_line)).boxed();
         let watcher = ProgressWatcher { task: Some(task), latest };
         let messages = futures::stream::unfold(watcher, |mut watcher| async move {
             let message = watcher.next_message().await?;
@@ -83,7 +87,7 @@ async fn run_in_turn(
     audit_line: AuditLine,
 ) -> Result<(), Status> {
     let _turn = turn.lock().await;
-    let result = tokio::task::spawn_blocking(move || restore.run(upload)).await.map_err(internal)?;
+    let result = environment::spawn_blocking(move || restore.run(upload)).await.map_err(internal)?;
     let audit_line = if let Ok(detail) = &result { audit_line.with_detail(detail) } else { audit_line };
     audit_line.finish_call(result).map(drop)
 }
@@ -91,7 +95,7 @@ async fn run_in_turn(
 /// Reports the progress of a restore to its caller.
 struct ProgressWatcher {
     /// `None` once the result of the task has been reported.
-    task: Option<JoinHandle<Result<(), Status>>>,
+    task: Option<BoxFuture<'static, Result<Result<(), Status>, JoinError>>>,
     latest: watch::Receiver<RestoreProgress>,
 }
 
@@ -310,7 +314,7 @@ impl Restore {
 
     /// Proposes the content of the backup, one record at a time.
     fn propose_all(&self, file: &File, header: &BackupHeader, backup: &BackupSummary) -> Result<(), Status> {
-        let id = rand::random();
+        let id = random();
         let previous = self.view().status().restore.map(|last| last.id);
         self.propose_step(RestoreStep { id, number: 0, action: RestoreAction::Begin { previous } })?;
         self.propose_settings(backup)?;

@@ -12,6 +12,7 @@ use crate::runtime::wall_us;
 use crate::state::snapshot_codec::{self, decode_record};
 use crate::types::{MemberNode, single_voter};
 use prefixd_index::SnapshotLoader;
+use prefixd_net::environment::{random, with_rng};
 use prefixd_storage::{
     BackupHeader, BackupReader, DataDir, FileLog, Identity, LogOptions, LogStore, SnapshotManifest, SnapshotStore, Vote,
 };
@@ -36,10 +37,10 @@ impl Ids {
     /// Draws new ids.
     pub fn random() -> Self {
         Self {
-            cluster_id: crate::cluster_id::generate(&mut rand::rng()),
-            node_id: rand::random_range(1..=u64::MAX),
-            store_uuid: rand::random(),
-            hash_seed: rand::random(),
+            cluster_id: with_rng(crate::cluster_id::generate),
+            node_id: random::<u64>().max(1),
+            store_uuid: random(),
+            hash_seed: random(),
         }
     }
 }

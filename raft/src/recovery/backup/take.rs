@@ -7,6 +7,7 @@
 use crate::consensus::state_machine::{RESTART_PAUSE, SLICE_ENTRIES};
 use crate::context::Context;
 use crate::entry_codec;
+use crate::environment;
 use crate::recovery::backup::transfer::{MAX_STALL, headroom_bytes, unlinked_file};
 use crate::runtime::wall_us;
 use crate::state::apply_thread::{ApplyHandle, SliceError, SnapshotPoint};
@@ -63,7 +64,7 @@ impl Backups {
             ));
         };
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_PARTS);
-        tokio::spawn(run_backup(self.context.clone(), sender, one_at_a_time));
+        environment::spawn(run_backup(self.context.clone(), sender, one_at_a_time));
         Ok(ReceiverStream::new(receiver))
     }
 }
@@ -122,7 +123,7 @@ async fn spool_and_send(context: &Context, spool_path: &Path, sender: &PartSende
     let (file, point) = spool_with_retries(&source, context.config.limits.snapshot_preimage_entries, sender).await?;
     tracing::info!(index = point.at.map(|pos| pos.index), entries = point.totals.entries, "a backup is sent");
     let sender = sender.clone();
-    tokio::task::spawn_blocking(move || send_file(file, &sender)).await?
+    environment::spawn_blocking(move || send_file(file, &sender)).await?
 }
 
 /// Makes up to [`MAX_ATTEMPTS`] attempts to write a spool. Returns it with the point at which its snapshot was begun.
@@ -161,7 +162,7 @@ pub(super) async fn spool(
     let task_point = point.clone();
     let path = source.spool_path.to_owned();
     let sender = sender.clone();
-    let written = tokio::task::spawn_blocking(move || write_spool(&state, &task_point, &header, &path, &sender)).await;
+    let written = environment::spawn_blocking(move || write_spool(&state, &task_point, &header, &path, &sender)).await;
     source.state.end_snapshot(point).await;
     written?
 }
@@ -181,6 +182,7 @@ async fn begin_when_idle(
             return Ok(point);
         }
         tokio::select! {
+            biased;
             () = snapshot_ended => {}
             () = sender.closed() => return Err(TakeError::ReceiverGone),
             () = tokio::time::sleep_until(deadline) => return Err(TakeError::NeverIdle),

@@ -3,6 +3,7 @@ use crate::test_nodes::PATIENCE;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 use tokio::net::TcpListener;
+use tokio::net::TcpStream;
 
 /// A peer, and a resolver whose lookups wait for the answers of the test.
 struct Fixture {
@@ -29,7 +30,7 @@ async fn fixture() -> Fixture {
 }
 
 async fn connect(resolver: &Resolver, target: &str) -> io::Result<SocketAddr> {
-    tokio::time::timeout(PATIENCE, resolver.connect(target)).await.unwrap()?.peer_addr()
+    tokio::time::timeout(PATIENCE, resolver.connect(target, TcpStream::connect)).await.unwrap()?.peer_addr()
 }
 
 async fn wait_for_lookup(resolver: &Resolver, target: &str) {
@@ -42,7 +43,11 @@ async fn wait_for_lookup(resolver: &Resolver, target: &str) {
 async fn a_late_lookup_is_shared_and_its_result_outlasts_dns() {
     let Fixture { resolver, answers, lookups, listener: _listener, addr, target } = fixture().await;
     for _ in 0..3 {
-        assert!(tokio::time::timeout(Duration::from_millis(10), resolver.connect(&target)).await.is_err());
+        assert!(
+            tokio::time::timeout(Duration::from_millis(10), resolver.connect(&target, TcpStream::connect))
+                .await
+                .is_err()
+        );
     }
     answers.send(Ok(vec![addr])).unwrap();
     wait_for_lookup(&resolver, &target).await;

@@ -12,8 +12,6 @@ struct Gate {
     seen: Mutex<Vec<(u64, Vec<u64>)>>,
 }
 
-impl Runtime for Gate {}
-
 impl LeaderForwarder for Gate {
     async fn forward(&self, leader: u64, command: Command, _until: Instant) -> ProposeResult {
         let Command::Deltas(batches) = command else { panic!("no deltas") };

@@ -1,5 +1,4 @@
 use super::*;
-use crate::runtime::Runtime;
 use crate::write::early_acks::{MAX_OPEN_BLOCKS, MAX_OPEN_TIME};
 use crate::write::error::{CommittedCommand, ProposeError};
 use prefixd_index::delta::{EntryGroup, Event, EventKind, Update};
@@ -13,8 +12,6 @@ struct Script {
     gate: Option<Arc<tokio::sync::Semaphore>>,
     is_leader_changing: bool,
 }
-
-impl Runtime for Script {}
 
 impl CommandSubmitter for Script {
     async fn submit_once(
@@ -73,7 +70,7 @@ fn of_other_tenant() -> Delta {
 }
 
 fn start(script: &Arc<Script>) -> IngestQueues {
-    IngestQueues::start(script.clone(), limits(64 << 20), sessions(), &CancellationToken::new())
+    IngestQueues::start(script.clone(), limits(64 << 20), &CancellationToken::new())
 }
 
 /// The number of deltas in each attempt.
@@ -96,19 +93,11 @@ fn limits(max_pending_bytes: usize) -> IngestLimits {
     }
 }
 
-fn sessions() -> impl FnMut() -> u128 {
-    let mut next = 0;
-    move || {
-        next += 1;
-        next
-    }
-}
-
 #[tokio::test]
 async fn retries_keep_their_sequence_number_and_order() {
     let lost = || Err(ProposeError::Submit(SubmitError::Unavailable(Unavailable::LeaderTimeout)));
     let script = Arc::new(Script { answers: Mutex::new(vec![Ok(9), Ok(8), lost(), lost()]), ..Script::default() });
-    let queues = IngestQueues::start(script.clone(), limits(1 << 20), sessions(), &CancellationToken::new());
+    let queues = IngestQueues::start(script.clone(), limits(1 << 20), &CancellationToken::new());
     let first = submit(&queues, vec![delta("r")]);
     assert_eq!(first.await.ok(), Some(8));
     assert_eq!(submit(&queues, vec![delta("r")]).await.ok(), Some(9));
@@ -123,7 +112,7 @@ async fn retries_keep_their_sequence_number_and_order() {
 async fn joins_waiting_submissions_and_keeps_replica_order() {
     let gate = Arc::new(tokio::sync::Semaphore::new(0));
     let script = Arc::new(Script { gate: Some(gate.clone()), ..Script::default() });
-    let queues = IngestQueues::start(script.clone(), limits(1 << 20), sessions(), &CancellationToken::new());
+    let queues = IngestQueues::start(script.clone(), limits(1 << 20), &CancellationToken::new());
     let waiting: Vec<_> = (0..50).map(|_| submit(&queues, vec![delta("r"), delta("r")])).collect();
     gate.add_permits(1_000);
     for submitted in waiting {
@@ -140,7 +129,7 @@ async fn rejects_submissions_when_full() {
     let gate = Arc::new(tokio::sync::Semaphore::new(0));
     let script = Arc::new(Script { gate: Some(gate.clone()), ..Script::default() });
     let one = estimated_bytes(&delta("r"));
-    let queues = IngestQueues::start(script, limits(one * 3), sessions(), &CancellationToken::new());
+    let queues = IngestQueues::start(script, limits(one * 3), &CancellationToken::new());
     let taken: Vec<_> = (0..3).map(|_| submit(&queues, vec![delta("r")])).collect();
     assert!(matches!(submit(&queues, vec![delta("r")]).await, Err(SubmitError::QueueFull(_))));
     gate.add_permits(1_000);
@@ -161,8 +150,7 @@ async fn gives_up_without_a_leader_at_the_deadline() {
     let answers = std::iter::repeat_with(|| Err(ProposeError::NotLeader(None))).take(10_000).collect();
     let script = Arc::new(Script { answers: Mutex::new(answers), ..Script::default() });
     let timeout = Duration::from_millis(300);
-    let queues =
-        IngestQueues::start(script, IngestLimits { timeout, ..limits(1 << 20) }, sessions(), &CancellationToken::new());
+    let queues = IngestQueues::start(script, IngestLimits { timeout, ..limits(1 << 20) }, &CancellationToken::new());
     assert!(matches!(submit(&queues, vec![delta("r")]).await, Err(SubmitError::Unavailable(_))));
 }
 
@@ -277,7 +265,7 @@ async fn a_new_leader_ends_the_pause_between_attempts() {
 async fn a_caller_behind_several_batches_of_removals_is_not_delayed() {
     let script = Arc::new(Script::default());
     let limits = IngestLimits { batch_bytes: estimated_bytes(&delta("r")), ..limits(1 << 20) };
-    let queues = IngestQueues::start(script.clone(), limits, sessions(), &CancellationToken::new());
+    let queues = IngestQueues::start(script.clone(), limits, &CancellationToken::new());
     let began = Instant::now();
     for _ in 0..3 {
         submit_early(&queues).unwrap();
@@ -290,8 +278,7 @@ async fn a_caller_behind_several_batches_of_removals_is_not_delayed() {
 #[tokio::test(start_paused = true)]
 async fn early_acknowledgments_leave_room_for_the_callers_that_wait() {
     let max_pending_bytes = 8 * estimated_bytes(&delta("r"));
-    let queues =
-        IngestQueues::start(without_leader(), limits(max_pending_bytes), sessions(), &CancellationToken::new());
+    let queues = IngestQueues::start(without_leader(), limits(max_pending_bytes), &CancellationToken::new());
     assert!(queues.try_submit_early(vec![delta("r"), delta("s")], Instant::now()).is_err(), "two replicas");
     let accepted = std::iter::from_fn(|| submit_early(&queues)).take(8).count();
     assert_eq!(accepted, 2);

@@ -1,76 +1,42 @@
-//! Runs the [rules](super::rules) of elections on a node, in production and in the simulation.
+//! Runs the [rules](crate::election::rules) of elections on a node, and answers probes and requests for votes.
 //! [`crate::election`] defines *probe*, *leaderless*, *candidate* and *successor*.
 
-use crate::config::Timing;
+use crate::config::Peer;
+use crate::consensus::instance::{Raft, RunningRaft};
 use crate::election::probe::{DiskLatency, ProbeAnswer, ProbeResult};
 use crate::election::rules::{Action, Leaderless, Observation, Rules, Wakeup};
-use crate::runtime::Runtime;
-use crate::types::{RaftTypes, RaftVote, log_pos, stored_vote};
+use crate::environment::Channel;
+use crate::node::Inner;
+use crate::transport::channels::Purpose;
+use crate::transport::limits::call_timeout;
+use crate::types::{TypeConfig, log_pos, stored_vote};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::error::{Fatal, RaftError};
 use openraft::raft::{VoteRequest, VoteResponse};
-use openraft::storage::RaftStateMachine;
-use openraft::{Instant as _, Raft, ServerState};
-use parking_lot::Mutex;
+use openraft::{Instant as _, ServerState};
+use prefixd_net::environment::random;
+use prefixd_proto::node as wire;
+use prefixd_proto::node::node_client::NodeClient;
 use prefixd_storage::Vote;
 use std::sync::Arc;
-use tokio::sync::Notify;
-
-/// The parts of a node that elections need.
-pub(crate) trait Voter: Runtime {
-    type Types: RaftTypes<Vote = RaftVote>;
-    type Machine: RaftStateMachine<Self::Types>;
-
-    /// The running Raft instance, if there is one.
-    fn running_raft(&self) -> Option<Raft<Self::Types, Self::Machine>>;
-    /// Waits until a Raft instance runs. The simulation may return earlier, so the caller must check again.
-    fn wait_for_raft(&self) -> impl Future<Output = ()> + Send;
-    fn timing(&self) -> Timing;
-    fn election(&self) -> &ElectionState;
-    fn disk_latency(&self) -> DiskLatency;
-    fn has_disk_space(&self) -> bool;
-    /// Probes another member. The rules have their own time limits, so the call needs no short timeout.
-    fn probe(&self, id: u64) -> impl Future<Output = ProbeResult> + Send;
-}
+use tokio::time::Instant;
+use tonic::Code;
 
 /// The kind of a request for a vote.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum VoteKind {
+pub(super) enum VoteKind {
     PreVote,
     Vote,
     /// The leader has asked the candidate to stand, so its lease doesn't count.
     Transfer,
 }
 
-/// The state that the task shares with the node port.
-#[derive(Default)]
-pub(crate) struct ElectionState {
-    leaderless: Mutex<Option<Leaderless>>,
-    connection_broken: Notify,
-}
-
-impl ElectionState {
-    /// True if this node has lost its leader. It then votes although the leader's lease hasn't expired.
-    pub(crate) fn is_leaderless(&self) -> bool {
-        self.leaderless.lock().is_some()
-    }
-
-    /// Makes the task probe the leader at once.
-    pub(crate) fn report_broken_connection(&self) {
-        self.connection_broken.notify_one();
-    }
-
-    fn replace_leaderless(&self, leaderless: Option<Leaderless>) -> Option<Leaderless> {
-        std::mem::replace(&mut *self.leaderless.lock(), leaderless)
-    }
-}
-
 /// Answers the probe of another node. Doesn't wait for Raft, which may be waiting for the disk.
-pub(crate) fn answer_probe<V: Voter>(node: &V, raft: &Raft<V::Types, V::Machine>) -> ProbeAnswer {
+pub(super) fn answer_probe(node: &Inner, raft: &Raft) -> ProbeAnswer {
     let own = observe(node, raft);
-    let leaderless = *node.election().leaderless.lock();
+    let leaderless = *node.context.election.leaderless.lock();
     ProbeAnswer {
         is_leader: own.is_leader(),
         is_leaderless: leaderless.is_some(),
@@ -85,22 +51,22 @@ pub(crate) fn answer_probe<V: Voter>(node: &V, raft: &Raft<V::Types, V::Machine>
 ///
 /// # Errors
 /// Raft has ended.
-pub(crate) async fn answer_vote<V: Voter>(
-    node: &V,
-    raft: &Raft<V::Types, V::Machine>,
-    mut request: VoteRequest<V::Types>,
+pub(super) async fn answer_vote(
+    node: &Inner,
+    raft: &Raft,
+    mut request: VoteRequest<TypeConfig>,
     kind: VoteKind,
-) -> Result<VoteResponse<V::Types>, RaftError<V::Types>> {
+) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
     if kind == VoteKind::PreVote {
         // This node may still be writing its vote for the same candidate. Granting the pre-vote would make that
         // candidate abandon the election in progress.
-        if node.disk_latency().pending > node.timing().heartbeat {
+        if node.disk_latency().pending > node.context.config.timing.heartbeat {
             let granted = false;
             return Ok(VoteResponse::new(raft.metrics().borrow_watched().vote, None, granted));
         }
         return raft.pre_vote(request).await;
     }
-    if kind == VoteKind::Transfer || node.election().is_leaderless() {
+    if kind == VoteKind::Transfer || node.context.election.is_leaderless() {
         // openraft ignores the lease of the leader that this field names. The request names none, so a late transfer
         // can end the lease of a newer leader. That is harmless, because no read relies on the lease.
         request.leadership_transfer_from = Some(raft.metrics().borrow_watched().vote);
@@ -109,22 +75,23 @@ pub(crate) async fn answer_vote<V: Voter>(
 }
 
 /// Watches the leader and starts early elections, until the future is dropped.
-pub(crate) async fn run<V: Voter>(node: Arc<V>) {
-    let mut rules = Rules::new(node.timing(), node.now());
+pub(super) async fn run(node: Arc<Inner>) {
+    let context = &node.context;
+    let mut rules = Rules::new(context.config.timing.clone(), Instant::now());
     let mut probes = FuturesUnordered::new();
     let mut wakeup = Wakeup::Routine;
     // Having no leader yet is normal at the start, and deserves no warning.
     let mut has_had_leader = false;
     loop {
-        let Some(raft) = node.running_raft() else {
-            node.election().replace_leaderless(None);
-            node.wait_for_raft().await;
+        let Some(raft) = context.raft() else {
+            *context.election.leaderless.lock() = None;
+            context.raft.wait_until_running().await;
             continue;
         };
-        let own = observe(&*node, &raft);
+        let own = observe(&node, &raft);
         has_had_leader |= own.contact_age.is_some();
-        let plan = rules.step(&own, node.now(), wakeup, node.random_fraction());
-        let was_leaderless = node.election().replace_leaderless(plan.leaderless).is_some();
+        let plan = rules.step(&own, Instant::now(), wakeup, random());
+        let was_leaderless = std::mem::replace(&mut *context.election.leaderless.lock(), plan.leaderless).is_some();
         if let Some(Leaderless { reason, .. }) = plan.leaderless
             && !was_leaderless
             && has_had_leader
@@ -139,24 +106,24 @@ pub(crate) async fn run<V: Voter>(node: Arc<V>) {
             probes.push(async move { (id, node.probe(id).await) }.boxed());
         }
         if let Some(action) = plan.action {
-            act_with_timeout(&*node, &raft, &own, action).await;
+            act_with_timeout(&node, &raft, &own, action).await;
         }
         // Don't keep a stopped instance alive during the pause.
         drop(raft);
         wakeup = tokio::select! {
-            // A fixed order keeps the simulation deterministic.
             biased;
             Some((id, result)) = probes.next() => {
-                rules.record_probe(id, result, node.now());
+                rules.record_probe(id, result, Instant::now());
                 Wakeup::Routine
             }
-            () = node.election().connection_broken.notified() => Wakeup::BrokenConnection,
-            () = node.sleep(plan.pause) => Wakeup::Routine,
+            () = context.election.connection_broken.notified() => Wakeup::BrokenConnection,
+            () = tokio::time::sleep(plan.pause) => Wakeup::Routine,
         };
     }
 }
 
-fn observe<V: Voter>(node: &V, raft: &Raft<V::Types, V::Machine>) -> Observation {
+/// Returns what the rules need to know about this node.
+pub(crate) fn observe(node: &Inner, raft: &Raft) -> Observation {
     let last_log_pos = raft.data_metrics().borrow_watched().last_log.as_ref().map(log_pos);
     let disk = node.disk_latency();
     let metrics = raft.metrics();
@@ -172,28 +139,20 @@ fn observe<V: Voter>(node: &V, raft: &Raft<V::Types, V::Machine>) -> Observation
         last_log_pos,
         contact_age: contact.as_ref().map(|at| at.elapsed()),
         disk,
-        may_lead: node.has_disk_space(),
+        may_lead: !node.context.disk_space.is_low(),
     }
 }
 
 /// Passes `action` to Raft, and waits for at most a heartbeat interval. Raft may be blocked on the disk, and the rules
 /// must keep running so that they can withdraw this node as a candidate.
-async fn act_with_timeout<V: Voter>(node: &V, raft: &Raft<V::Types, V::Machine>, own: &Observation, action: Action) {
-    tokio::select! {
-        biased;
-        // An error means that Raft has ended, which another task reports.
-        _result = act::<V>(raft, own, action) => {}
-        () = node.sleep(node.timing().heartbeat) => {}
-    }
+async fn act_with_timeout(node: &Inner, raft: &Raft, own: &Observation, action: Action) {
+    // An error means that Raft has ended, which another task reports.
+    _ = tokio::time::timeout(node.context.config.timing.heartbeat, act(raft, own, action)).await;
 }
 
-async fn act<V: Voter>(
-    raft: &Raft<V::Types, V::Machine>,
-    own: &Observation,
-    action: Action,
-) -> Result<(), Fatal<V::Types>> {
+async fn act(raft: &Raft, own: &Observation, action: Action) -> Result<(), Fatal<TypeConfig>> {
     match action {
-        Action::Elect => elect::<V>(raft, own).await,
+        Action::Elect => elect(raft, own).await,
         Action::TransferTo(id) => {
             tracing::warn!(successor = format!("{id:016x}"), "the leader's disk is stalled: transferring leadership");
             raft.trigger().transfer_leader(id).await
@@ -202,7 +161,7 @@ async fn act<V: Voter>(
 }
 
 /// Starts an election, unless this node's vote has changed since the observation.
-async fn elect<V: Voter>(raft: &Raft<V::Types, V::Machine>, own: &Observation) -> Result<(), Fatal<V::Types>> {
+async fn elect(raft: &Raft, own: &Observation) -> Result<(), Fatal<TypeConfig>> {
     // The metrics don't show a vote that Raft is still writing. A new election would disrupt that vote's election.
     let vote = raft.with_raft_state(|state| stored_vote(state.vote_ref())).await?;
     // After a restart, a former leader's vote is committed only in the metrics.
@@ -212,4 +171,50 @@ async fn elect<V: Voter>(raft: &Raft<V::Types, V::Machine>, own: &Observation) -
     }
     let pre_vote = false;
     raft.trigger().elect(pre_vote).await
+}
+
+/// A probe that is ready to be sent.
+struct Probe {
+    peer: Peer,
+    client: NodeClient<Channel>,
+    request: wire::ProbeRequest,
+}
+
+impl Inner {
+    pub(super) fn disk_latency(&self) -> DiskLatency {
+        let stats = self.storage.log.store().stats();
+        DiskLatency { pending: stats.writing_for.unwrap_or_default(), usual: stats.write_time.unwrap_or_default() }
+    }
+
+    /// Probes another member. The rules have their own time limits, so the call needs no short timeout.
+    async fn probe(&self, id: u64) -> ProbeResult {
+        let Some(Probe { peer, mut client, request }) = self.prepare_probe(id) else { return ProbeResult::Failed };
+        let timeout = call_timeout(&self.context.config.timing);
+        let asked_at = Instant::now();
+        match tokio::time::timeout(timeout, client.probe(request)).await {
+            Ok(Ok(response)) => {
+                let response = response.into_inner();
+                if let Some(progress) = response.progress {
+                    self.context.record_answer(&peer, id, progress, asked_at..Instant::now());
+                }
+                ProbeResult::Answered(ProbeAnswer::from_wire(response))
+            }
+            Ok(Err(status)) if status.code() == Code::FailedPrecondition => {
+                // Another node has the address now, and would keep the connection open.
+                self.context.dialer.forget(&peer.addr);
+                ProbeResult::Failed
+            }
+            Ok(Err(_)) | Err(_) => ProbeResult::Failed,
+        }
+    }
+
+    /// Returns `None` if Raft isn't running, or the member has no valid address. Probes share the connection of
+    /// forwarded writes, so they detect the failures that would affect writes.
+    fn prepare_probe(&self, id: u64) -> Option<Probe> {
+        let RunningRaft { me, raft } = self.context.running_raft()?;
+        let peer = self.context.peer_of(&raft.metrics().borrow_watched(), id)?;
+        let client = self.context.dialer.node_client(&peer.addr, Purpose::Requests).ok()?;
+        let request = wire::ProbeRequest { header: Some(me.header(id)) };
+        Some(Probe { peer, client, request })
+    }
 }

@@ -111,10 +111,7 @@ impl PeerLink {
             _ => Severity::Transient,
         };
         let why = describe_error(status);
-        if severity == Severity::Refused {
-            // The connection may lead to another node by now, so the next call connects again.
-            self.network.dialer.forget(&self.addr());
-        }
+        self.network.dialer.forget_if_refused(&self.addr(), status);
         self.record_failure(call_name, severity, &why);
         self.call_error(call_name, why)
     }

@@ -22,7 +22,6 @@ use prefixd_proto::node::node_client::NodeClient;
 use prefixd_storage::Vote;
 use std::sync::Arc;
 use tokio::time::Instant;
-use tonic::Code;
 
 /// The kind of a request for a vote.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -199,12 +198,11 @@ impl Inner {
                 }
                 ProbeResult::Answered(ProbeAnswer::from_wire(response))
             }
-            Ok(Err(status)) if status.code() == Code::FailedPrecondition => {
-                // Another node has the address now, and would keep the connection open.
-                self.context.dialer.forget(&peer.addr);
+            Ok(Err(status)) => {
+                self.context.dialer.forget_if_refused(&peer.addr, &status);
                 ProbeResult::Failed
             }
-            Ok(Err(_)) | Err(_) => ProbeResult::Failed,
+            Err(_elapsed) => ProbeResult::Failed,
         }
     }
 

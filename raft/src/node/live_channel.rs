@@ -18,7 +18,7 @@ use futures::stream::{self, BoxStream, Stream, StreamExt};
 use prefixd_proto::node::node_client::NodeClient;
 use prefixd_proto::node::{Frame, PeerHeader};
 use std::collections::BTreeMap;
-use tonic::{Status, Streaming};
+use tonic::{Response, Status, Streaming};
 
 /// The members of a cluster, as seen from one of them.
 #[derive(Debug)]
@@ -78,9 +78,10 @@ impl Node {
     /// # Errors
     /// Raft isn't running on this node, or the member is unreachable or refuses the call.
     pub async fn subscribe(&self, member: u64, requests: Messages) -> Result<Messages, MemberCallError> {
-        let (mut client, header) = self.live_client(member, Purpose::Live)?;
-        let subscribed = client.subscribe(with_header(header, requests)).await;
-        Ok(into_messages(subscribed.map_err(PeerError::from)?.into_inner()))
+        let call = |mut client: NodeClient<Channel>, header| async move {
+            client.subscribe(with_header(header, requests)).await
+        };
+        self.call_member(member, Purpose::Live, call).await.map(into_messages)
     }
 
     /// Sends a message to the call handlers of a member. The answer may be large.
@@ -88,9 +89,10 @@ impl Node {
     /// # Errors
     /// Raft isn't running on this node, or the member is unreachable or refuses the call.
     pub async fn call(&self, member: u64, message: Bytes) -> Result<Messages, MemberCallError> {
-        let (mut client, header) = self.live_client(member, Purpose::Bulk)?;
-        let answer = client.call(Frame { header: Some(header), message }).await;
-        Ok(into_messages(answer.map_err(PeerError::from)?.into_inner()))
+        let call = |mut client: NodeClient<Channel>, header| async move {
+            client.call(Frame { header: Some(header), message }).await
+        };
+        self.call_member(member, Purpose::Bulk, call).await.map(into_messages)
     }
 
     /// Returns the answer of a member's activity handler.
@@ -98,17 +100,28 @@ impl Node {
     /// # Errors
     /// Raft isn't running on this node, or the member is unreachable or refuses the call.
     pub async fn activity_of(&self, member: u64) -> Result<Bytes, MemberCallError> {
-        let (mut client, header) = self.live_client(member, Purpose::Requests)?;
-        let answer = client.activity(Frame { header: Some(header), message: Bytes::new() }).await;
-        Ok(answer.map_err(PeerError::from)?.into_inner().message)
+        let call = |mut client: NodeClient<Channel>, header| async move {
+            client.activity(Frame { header: Some(header), message: Bytes::new() }).await
+        };
+        Ok(self.call_member(member, Purpose::Requests, call).await?.message)
     }
 
-    fn live_client(&self, member: u64, purpose: Purpose) -> Result<(NodeClient<Channel>, PeerHeader), MemberCallError> {
+    async fn call_member<T, F>(
+        &self,
+        member: u64,
+        purpose: Purpose,
+        call: impl FnOnce(NodeClient<Channel>, PeerHeader) -> F,
+    ) -> Result<T, MemberCallError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
         let context = &self.inner.context;
         let me = context.raft_identity().ok_or_else(|| MemberCallError::NoRaft { reason: context.no_raft_reason() })?;
         let addr = context.metrics().and_then(|metrics| context.addr_of(&metrics, member));
         let addr = addr.ok_or(PeerError::NoAddress)?;
-        Ok((context.dialer.node_client(&addr, purpose)?, me.header(member)))
+        let response = call(context.dialer.node_client(&addr, purpose)?, me.header(member)).await;
+        let response = response.inspect_err(|error| context.dialer.forget_if_refused(&addr, error));
+        Ok(response.map_err(PeerError::from)?.into_inner())
     }
 }
 

@@ -72,29 +72,41 @@ impl NodeService {
         Status::unavailable(self.node.context.no_raft_reason())
     }
 
+    /// Fails if a request is meant for another cluster or disk. This check needs no running Raft instance: a caller
+    /// that has reached the wrong node must learn that, or it would keep its connection.
+    fn check_destination(&self, header: &wire::PeerHeader) -> Result<(), Status> {
+        let context = &self.node.context;
+        let name = &context.config.node_name;
+        let (cluster_id, node_id) = match context.identity.get() {
+            Some(me) => (Some(me.cluster_id), me.node_id),
+            None => {
+                let disk = self.node.membership.bootstrap_state.state();
+                (disk.cluster_id, disk.node_id)
+            }
+        };
+        if let Some(own) = cluster_id
+            && header.cluster_id.as_ref() != own.to_be_bytes()
+        {
+            return Err(Status::failed_precondition(format!(
+                "cluster mismatch: the caller belongs to {}, this node ({name}) to {own:032x}",
+                hex(&header.cluster_id),
+            )));
+        }
+        if header.to != node_id {
+            return Err(Status::failed_precondition(format!(
+                "node mismatch: the request is for the disk {:016x}, this node ({name}) has the disk {node_id:016x}",
+                header.to
+            )));
+        }
+        Ok(())
+    }
+
     /// Checks the header of a request and returns the running Raft instance.
     fn admit(&self, header: Option<&wire::PeerHeader>) -> Result<Raft, Status> {
         let context = &self.node.context;
         let header = header.ok_or_else(|| invalid_field("header"))?;
-        // Check the cluster even before Raft runs, so that a caller learns that it has reached the wrong node.
-        let running_cluster = context.identity.get().map(|me| me.cluster_id);
-        let own_cluster = running_cluster.or_else(|| self.node.membership.bootstrap_state.state().cluster_id);
-        if let Some(own) = own_cluster
-            && header.cluster_id.as_ref() != own.to_be_bytes()
-        {
-            return Err(Status::failed_precondition(format!(
-                "cluster mismatch: the caller belongs to {}, this node ({}) to {own:032x}",
-                hex(&header.cluster_id),
-                context.config.node_name,
-            )));
-        }
+        self.check_destination(header)?;
         let RunningRaft { me, raft } = context.running_raft().ok_or_else(|| self.raft_not_running())?;
-        if header.to != me.node_id {
-            return Err(Status::failed_precondition(format!(
-                "node mismatch: the request is for node id {}, this disk is {}",
-                header.to, me.node_id
-            )));
-        }
         check_feature_levels(header, me.feature_level.load(Ordering::Relaxed), context.config.feature_max)?;
         Ok(raft)
     }
@@ -240,8 +252,13 @@ impl Node for NodeService {
         &self,
         request: Request<Streaming<wire::AppendEntriesRequest>>,
     ) -> Result<Response<Self::StreamAppendStream>, Status> {
-        let raft = self.node.context.raft().ok_or_else(|| self.raft_not_running())?;
-        Ok(Response::new(serve_append_stream(Self { node: self.node.clone() }, &raft, request.into_inner())))
+        let mut requests = request.into_inner();
+        let Some(raft) = self.node.context.raft() else {
+            let header = requests.message().await?.and_then(|first| first.header);
+            self.admit(header.as_ref())?;
+            return Err(self.raft_not_running());
+        };
+        Ok(Response::new(serve_append_stream(Self { node: self.node.clone() }, &raft, requests)))
     }
 
     async fn vote(&self, request: Request<wire::VoteRequest>) -> Result<Response<wire::VoteResponse>, Status> {

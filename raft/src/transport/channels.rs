@@ -119,6 +119,14 @@ impl Dialer {
         self.channels.lock().retain(|(cached, _), _| cached != addr);
     }
 
+    /// Calls [`Self::forget`] if `error` is the refusal of a call. Another node may have the address now, and would keep
+    /// the connection open.
+    pub(crate) fn forget_if_refused(&self, addr: &str, error: &tonic::Status) {
+        if error.code() == tonic::Code::FailedPrecondition {
+            self.forget(addr);
+        }
+    }
+
     /// The names of peers whose DNS lookups are slow.
     pub(crate) fn slow_lookups(&self) -> Vec<SlowLookup> {
         self.resolver.slow_lookups(Instant::now())

@@ -139,6 +139,25 @@ async fn each_call_checks_the_cluster_the_disk_and_the_feature_levels() {
     node.stop().await;
 }
 
+/// A leader keeps a connection until it is refused. If the connection leads to the wrong node, nothing may commit.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_a_cluster_refuses_the_calls_for_another_disk() {
+    let disk = tempfile::tempdir().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let addr = listener.local_addr().unwrap().to_string();
+    let peers = vec![crate::Peer { name: "n0".into(), addr: addr.clone() }];
+    let config = crate::NodeConfig { peers, bootstrap: crate::BootstrapMode::Never, ..config(disk.path()) };
+    let node = Node::start(config, listener).await.unwrap();
+    let own_id = node.inner.membership.bootstrap_state.state().node_id;
+    let mut client = Dialer::new(&[], None).node_client(&addr, Purpose::Raft).unwrap();
+    for (to, expected) in [(own_id ^ 1, tonic::Code::FailedPrecondition), (own_id, tonic::Code::Unavailable)] {
+        let request = append_to_wire(&me(7), to, &rpc(1, 1)).unwrap();
+        assert_eq!(client.append_entries(request.clone()).await.unwrap_err().code(), expected);
+        assert_eq!(client.stream_append(stream::iter([request])).await.unwrap_err().code(), expected);
+    }
+    node.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_a_leader_that_lacks_an_applied_entry() {
     let disk = tempfile::tempdir().unwrap();

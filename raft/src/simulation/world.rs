@@ -356,6 +356,9 @@ pub(super) fn count(event: &'static str, host: u64, detail: (u64, u64)) {
 pub(super) fn fail(invariant: Invariant, message: String) {
     let world = world();
     if world.reached_limit.get().is_some_and(|limit| limit.excludes(invariant)) {
+        if invariant == Invariant::Alive {
+            println!("seed {}, after a documented limit: {message}", world.options.seed);
+        }
         return;
     }
     world.outcome.borrow_mut().violation.get_or_insert((invariant, format!("{:?}: {message}", executor::elapsed())));

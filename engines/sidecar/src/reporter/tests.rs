@@ -120,11 +120,53 @@ fn an_engine_that_is_down_leaves_until_it_is_back() {
     run.update(&Update::Current);
     run.register();
     assert!(!run.report().leaving);
-    run.update(&Update::Down);
-    assert!(run.report().leaving);
-    assert_eq!(run.reporter.next(run.now), Step::Wait(None));
+    for _ in 0..2 {
+        run.update(&Update::Down);
+        assert!(run.report().leaving);
+        assert_eq!(run.reporter.next(run.now), Step::Wait(None));
+        run.update(&Update::Current);
+        assert!(!run.report().leaving);
+    }
+}
+
+#[test]
+fn the_whole_cache_follows_each_loss_of_the_registration() {
+    let mut run = Run::new();
     run.update(&Update::Current);
-    assert!(!run.report().leaving);
+    run.events(vec![store(1, 3, None)]);
+    for _ in 0..3 {
+        assert!(run.register().new_cache);
+        let report = run.report();
+        assert_eq!((report.sequence, hashes(&report).len()), (1, 3));
+        run.reporter.on_forgotten();
+    }
+}
+
+#[test]
+fn the_prompts_in_use_are_repeated_after_each_loss_of_entries() {
+    let mut run = Run::new();
+    run.update(&Update::Current);
+    run.register();
+    for prompts in 1..=2 {
+        run.events(vec![store(prompts * 10, 3, None)]);
+        run.report();
+        run.reporter.set_indexed_entries(prompts * 3 - 1, run.now);
+        run.now += Duration::from_secs(10);
+        assert_eq!(hashes(&run.report()).len() as u64, prompts * 3);
+        run.reporter.set_indexed_entries(prompts * 3, run.now);
+    }
+}
+
+#[test]
+fn an_identity_that_changes_during_a_registration_is_registered_next() {
+    let mut run = Run::new();
+    run.update(&Update::Current);
+    assert!(matches!(run.reporter.next(run.now), Step::Register(_)));
+    let mut identity = run.reporter.identity().clone();
+    identity.replica.adapters = vec!["sql".into()];
+    run.reporter.set_identity(identity);
+    run.reporter.on_registered(&RegisterResponse { epoch: 1, period: 1, ..Default::default() });
+    assert_eq!(run.register().replica.unwrap().adapters, ["sql"]);
 }
 
 #[test]
@@ -190,6 +232,10 @@ fn a_prompt_is_reported_from_its_beginning_once_in_each_period() {
     run.events(vec![store(6, 1, Some(5)), store(12, 1, Some(11))]);
     let report = run.report();
     assert_eq!((report.period, hashes(&report).len()), (7, 5), "blocks 5 and 6, and 10 to 12");
+    run.reporter.set_period(8);
+    run.events(vec![store(7, 1, Some(6))]);
+    let report = run.report();
+    assert_eq!((report.period, hashes(&report).len()), (8, 7));
 }
 
 #[test]

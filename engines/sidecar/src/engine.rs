@@ -92,22 +92,7 @@ pub async fn subscribe(
     replicas: Arc<Replicas>,
     stop: CancellationToken,
 ) {
-    let mut connection = Connection {
-        share: settings.budget.share(),
-        has_failed: false,
-        settings,
-        cluster,
-        replicas,
-        ranks: BTreeMap::new(),
-        discovered_at: None,
-        logged_problem: None,
-        lacks_events: false,
-        kind: Kind::Unknown,
-        may_change_ports: false,
-        described_start: None,
-        metrics_at: Instant::now(),
-        started_at: None,
-    };
+    let mut connection = Connection::new(settings, cluster, replicas);
     let mut pause = MIN_RESTART_PAUSE;
     while !stop.is_cancelled() {
         let outcome = stop.run_until_cancelled(AssertUnwindSafe(connection.subscribe()).catch_unwind()).await;
@@ -133,6 +118,25 @@ impl Rank {
 }
 
 impl Connection {
+    fn new(settings: EngineSettings, cluster: Arc<dyn Cluster>, replicas: Arc<Replicas>) -> Self {
+        Self {
+            share: settings.budget.share(),
+            has_failed: false,
+            settings,
+            cluster,
+            replicas,
+            ranks: BTreeMap::new(),
+            discovered_at: None,
+            logged_problem: None,
+            lacks_events: false,
+            kind: Kind::Unknown,
+            may_change_ports: false,
+            described_start: None,
+            metrics_at: Instant::now(),
+            started_at: None,
+        }
+    }
+
     /// Subscribes to the engine until a task of a rank has failed.
     async fn subscribe(&mut self) {
         while !self.ranks.values().any(Rank::has_failed) {
@@ -393,5 +397,44 @@ async fn stop_ranks(ranks: BTreeMap<u32, Rank>, replicas: &Replicas) {
         _ = rank.delivery.await;
         rank.subscription.abort();
         replicas.remove(&rank.identity.borrow().replica.replica_id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::RemoteCluster;
+    use crate::engine_http::EngineApi;
+    use clap::{Args, FromArgMatches};
+    use prefixd_client::flags::Target;
+    use prefixd_test_support::ports::reserve_addr;
+    use prefixd_test_support::stub_engine::StubEngine;
+    use serde_json::json;
+
+    #[tokio::test]
+    async fn each_discovery_and_each_reading_of_the_metrics_reaches_the_rank() {
+        let engine = StubEngine::start();
+        // Nothing publishes events, so the rank makes no calls to the cluster.
+        let source = json!({"enable_kv_cache_events": true, "endpoint": format!("tcp://{}", reserve_addr())});
+        engine.set_page("/kv_event_sources", json!({"0": source}));
+        let flags = Target::augment_args(clap::Command::new("sidecar")).get_matches_from(["sidecar"]);
+        let cluster = RemoteCluster::new(Target::from_arg_matches(&flags).unwrap()).unwrap();
+        let settings = EngineSettings::new(EngineApi::new(&engine.url(), None).unwrap());
+        let mut connection = Connection::new(settings, Arc::new(cluster), Arc::default());
+        for round in 1..=3 {
+            let adapter = format!("adapter-{round}");
+            let models = [json!({"id": "m", "owned_by": "vllm"}), json!({"id": adapter, "parent": "m"})];
+            engine.set_page("/v1/models", json!({"data": models}));
+            let running = format!("vllm:num_requests_running{{engine=\"0\"}} {round}");
+            engine.set_page("/metrics", format!("process_start_time_seconds {round}\n{running}\n"));
+            connection.discover().await;
+            connection.read_metrics().await;
+            let rank = &connection.ranks[&0];
+            assert_eq!(rank.identity.borrow().replica.adapters, [adapter]);
+            assert_eq!(rank.stats.borrow().as_ref().unwrap().stats.running_requests, Some(round));
+            let was_restarted = round > 1;
+            assert_eq!(rank.restarted.notified().now_or_never().is_some(), was_restarted);
+            assert_eq!(connection.discovered_at.is_none(), was_restarted);
+        }
     }
 }

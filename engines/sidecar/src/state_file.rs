@@ -224,7 +224,8 @@ fn remove_old_files(dir: &Path) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::decode::{Adapter, Attention, Event, Medium, Removed, Stored};
+    use crate::decode::{Adapter, Attention, Batch, Event, Medium, Removed, Stored};
+    use crate::subscription::Update;
     use prefixd_test_support::fixtures::{children, examples, releases};
 
     #[test]
@@ -329,6 +330,24 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         for name in ["../a.blocks", "a/a.blocks", "a.other"] {
             assert!(store_copy(dir.path(), name, 0, &[]).is_err(), "{name}");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_blocks_are_saved_again_after_each_interval() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut file, _) = StateFile::open(dir.path(), &Identity::default(), MAX_BYTES).unwrap();
+        let mut reporter = Reporter::new(Identity::default(), Instant::now());
+        for number in 1..=3 {
+            let position = Position { number, digest: 0 };
+            reporter.update(&Update::Events(Batch::default(), position), Instant::now());
+            file.saved_at -= INTERVAL;
+            file.save_if_due(&reporter);
+            // The finished write stays in its place, as it does between two calls.
+            while !file.writing.as_ref().unwrap().is_finished() {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            assert_eq!(read(&file.path, MAX_BYTES).unwrap().unwrap().position, position);
         }
     }
 }

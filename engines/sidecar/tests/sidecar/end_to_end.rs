@@ -5,8 +5,10 @@ use crate::fake_node::{Cluster, Replica};
 use clap::Parser;
 use prefixd_client::flags::Target;
 use prefixd_index::fingerprint;
-use prefixd_sidecar::EngineSettings;
+use prefixd_proto::engine::{HeartbeatRequest, RegisterRequest};
 use prefixd_sidecar::engine_http::EngineApi;
+use prefixd_sidecar::{Cluster as _, EngineSettings};
+use prefixd_test_support::certs::TestFiles;
 use prefixd_test_support::stub_engine::StubEngine;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -107,10 +109,12 @@ async fn the_index_follows_the_engine() {
     wait_for("events during an outage", &cluster, |replica| replica.hashes == after).await;
 
     // A new process has an empty cache, and counts from 0 again.
-    drop(engine);
-    let mut engine = publish_events(sockets).await;
-    engine.store(None, &[1, 2], &second).await;
-    wait_for("restart of the engine", &cluster, |replica| replica.hashes == hashes(&[&second])).await;
+    for prompt in [&first[4..], &second] {
+        drop(engine);
+        engine = publish_events(sockets).await;
+        engine.store(None, &[1, 2], prompt).await;
+        wait_for("restart of the engine", &cluster, |replica| replica.hashes == hashes(&[prompt])).await;
+    }
 
     sidecar.stop().await;
     assert!(cluster.replica("engine").unwrap().is_leaving);
@@ -229,4 +233,24 @@ async fn a_late_sidecar_asks_the_nodes_for_unknown_parents() {
     let sidecar = Sidecar::start(&url, server);
     wait_for("the whole prompt", &cluster, |replica| replica.hashes == hashes(&[&prompt])).await;
     sidecar.stop().await;
+}
+
+#[tokio::test]
+async fn the_credentials_are_read_again_after_each_refusal() {
+    let (cluster, server) = Cluster::start().await;
+    let files = TestFiles::new();
+    let token_file = files.write("token", "first");
+    let flags = ["sidecar", "--server", &server.to_string(), "--token-file", &token_file, "--timeout-ms", "60000"];
+    let remote = prefixd_sidecar::RemoteCluster::new(Command::parse_from(flags).target).unwrap();
+    let registration = RegisterRequest { replica: Some(Default::default()), ..Default::default() };
+    for token in ["second", "third"] {
+        cluster.0.lock().unwrap().token = Some(token.into());
+        // An invalid file doesn't prevent the next reload.
+        for content in ["", token] {
+            files.write("token", content);
+            assert!(remote.register(registration.clone()).await.is_err());
+        }
+        remote.register(registration.clone()).await.unwrap();
+        assert!(remote.heartbeat(HeartbeatRequest::default()).await.is_some());
+    }
 }

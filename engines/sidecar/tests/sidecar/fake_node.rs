@@ -34,6 +34,8 @@ pub struct State {
     pub ancestors: Vec<u64>,
     /// Sequence number of a report that is called invalid.
     pub invalid_sequence: Option<u64>,
+    /// Token that calls must have.
+    pub token: Option<String>,
 }
 
 /// The node.
@@ -46,9 +48,19 @@ impl Cluster {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let cluster = Self::default();
-        let server = tonic::transport::Server::builder().add_service(EngineReportsServer::new(cluster.clone()));
+        let node = cluster.clone();
+        let service = EngineReportsServer::with_interceptor(cluster.clone(), move |request| node.check_token(request));
+        let server = tonic::transport::Server::builder().add_service(service);
         tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
         (cluster, address)
+    }
+
+    fn check_token(&self, request: Request<()>) -> Result<Request<()>, Status> {
+        let Some(token) = self.0.lock().unwrap().token.clone() else { return Ok(request) };
+        match request.metadata().get("authorization") {
+            Some(header) if *header == format!("Bearer {token}") => Ok(request),
+            _ => Err(Status::unauthenticated("unknown token")),
+        }
     }
 
     /// Returns a replica, if it is registered.

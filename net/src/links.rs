@@ -218,3 +218,6 @@ impl<T: Transport> Link<T> {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests;

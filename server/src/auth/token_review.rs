@@ -254,4 +254,16 @@ mod tests {
         assert_eq!(reviewer.cached_user(&CacheKey::new("0", Audience::Policy)).as_deref(), Some("good"));
         assert_eq!(reviewer.cached_user(&CacheKey::new("0", Audience::Controller)), None);
     }
+
+    #[test]
+    fn each_review_expires_and_is_replaced_by_the_next() {
+        let reviewer = reviewer(&[]);
+        let key = || CacheKey::new("token", Audience::Policy);
+        for user in ["first", "second"] {
+            reviewer.add_to_cache(key(), user, Instant::now());
+            assert_eq!(reviewer.cached_user(&key()).as_deref(), Some(user));
+            reviewer.cache.lock().get_mut(&key()).unwrap().requested_at -= CACHE_TTL;
+            assert_eq!(reviewer.cached_user(&key()), None);
+        }
+    }
 }

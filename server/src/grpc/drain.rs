@@ -117,11 +117,16 @@ mod tests {
         readiness.send_replace(unready);
         assert!(timeout(STREAM_GRACE, current.changed()).await.is_ok());
         let first_drain = Instant::now();
+        let new_connection = *current.borrow();
+        assert!(drains.hold_open(new_connection).is_some());
         let new_stream = drains.stream_end();
         assert!(timeout(DRAIN_INTERVAL, old_stream.cancelled()).await.is_ok());
         assert!(first_drain.elapsed() >= STREAM_GRACE);
         assert!(!new_stream.is_cancelled());
         assert!(timeout(DRAIN_INTERVAL, current.changed()).await.is_ok());
         assert!(first_drain.elapsed() >= DRAIN_INTERVAL);
+        assert!(drains.hold_open(new_connection).is_none(), "a drained connection gets early acknowledgments");
+        assert!(*current.borrow() > new_connection);
+        assert!(timeout(DRAIN_INTERVAL, new_stream.cancelled()).await.is_ok());
     }
 }

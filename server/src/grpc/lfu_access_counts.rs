@@ -176,10 +176,12 @@ mod tests {
     fn limits_the_size_of_the_buffer() {
         let hashes = vec!["x"; MAX_HASHES_PER_COMMAND + 1];
         let counts = AccessCounts::default();
-        for _ in 0..10 {
-            counts.record(vec![entry_accesses("a", &hashes)]);
+        for flush in 0..2 {
+            for _ in 0..10 {
+                counts.record(vec![entry_accesses("a", &hashes)]);
+            }
+            assert_eq!(counts.take().len(), MAX_BUFFERED_HASHES / hashes.len(), "flush {flush}");
         }
-        assert_eq!(counts.take().len(), MAX_BUFFERED_HASHES / hashes.len());
         assert!(counts.take().is_empty());
     }
 }

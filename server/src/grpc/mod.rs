@@ -185,7 +185,7 @@ pub async fn serve(
     limiter: ConnectionLimiter,
     closing: CancellationToken,
 ) -> Result<(), ServeError> {
-    let (health, update_health) = health::service(context.health.clone()).await;
+    let (health, update_health) = health::service(context.health.readiness()).await;
     let anonymous_routes = anonymous_routes(health)?;
     let threads = PortRuntime::start_per_core("grpc")?;
     let runtimes: Vec<_> = threads.iter().map(PortRuntime::handle).cloned().collect();

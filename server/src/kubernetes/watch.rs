@@ -123,3 +123,59 @@ where
         std::future::ready(has_first_list.then(|| writer.as_reader().state()))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kubernetes::resources::policy_kind;
+    use bytes::Bytes;
+    use http_body_util::Full;
+    use kube::ResourceExt;
+    use kube::api::DynamicObject;
+    use serde_json::{Value, json};
+    use std::convert::Infallible;
+    use tokio::sync::{Mutex, mpsc};
+
+    /// Returns a client whose requests get these responses, in order.
+    fn client(responses: mpsc::UnboundedReceiver<Value>) -> Client {
+        let responses = Arc::new(Mutex::new(responses));
+        let respond = move |_: hyper::Request<kube::client::Body>| {
+            let responses = Arc::clone(&responses);
+            async move {
+                let body = format!("{}\n", responses.lock().await.recv().await.unwrap());
+                Ok::<_, Infallible>(hyper::Response::new(Full::new(Bytes::from(body))))
+            }
+        };
+        Client::new(tower::service_fn(respond), "default")
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn yields_each_change_and_each_new_list() {
+        let (api_server, responses) = mpsc::unbounded_channel();
+        let api = Api::<DynamicObject>::all_with(client(responses), &policy_kind());
+        let watching = Failures::default().operation("watch");
+        let mut lists = watch_objects(api, policy_kind(), watcher::Config::default(), |_| {}, watching).boxed();
+        let object = |name: &str| json!({"metadata": {"name": name, "resourceVersion": "1"}});
+        let list = |name: &str| json!({"metadata": {"resourceVersion": "1"}, "items": [object(name)]});
+        let event = |kind: &str, name: &str| json!({"type": kind, "object": object(name)});
+        let status = json!({"status": "Failure", "reason": "Expired", "message": "too old", "code": 410});
+        let expired = json!({"type": "ERROR", "object": status});
+        for (responses, expected) in [
+            (vec![list("a")], vec!["a"]),
+            (vec![event("ADDED", "b")], vec!["a", "b"]),
+            (vec![event("DELETED", "a")], vec!["b"]),
+            (vec![expired.clone(), list("c")], vec!["c"]),
+            (vec![expired.clone(), list("d")], vec!["d"]),
+        ] {
+            for response in responses {
+                api_server.send(response).unwrap();
+            }
+            let mut names = Vec::new();
+            while let Ok(Some(objects)) = tokio::time::timeout(RETRY_DELAY * 3, lists.next()).await {
+                names = objects.iter().map(|object| object.name_any()).collect();
+            }
+            names.sort();
+            assert_eq!(names, expected);
+        }
+    }
+}

@@ -343,6 +343,15 @@ async fn all_nodes_learn_what_an_engine_lacks_and_search_their_lookups_for_it() 
         known.is_some_and(|(_, known)| known.is_cache_incomplete && known.unplaced_share() == Some(0.75))
     })
     .await;
+    // The first heartbeat may have been part of the peer's snapshot.
+    for (unplaced_blocks, share) in [(2, 0.5), (1, 0.25)] {
+        wait_until("the peer gets a later heartbeat", async || {
+            client.heartbeat(api::HeartbeatRequest { unplaced_blocks, ..heartbeat.clone() }).await.unwrap();
+            let known = peer.running.node.view().heartbeats().pop();
+            known.is_some_and(|(_, known)| known.unplaced_share() == Some(share))
+        })
+        .await;
+    }
     wait_until("the peer contributes another candidate", async || {
         matched(&peer, prompt(2)).await;
         client.find_ancestors(search(1)).await.unwrap().into_inner().ancestors[0].ambiguous
@@ -355,6 +364,17 @@ async fn all_nodes_learn_what_an_engine_lacks_and_search_their_lookups_for_it() 
         client.find_ancestors(search(1)).await.unwrap().into_inner().ancestors[0] == found.ancestors[0]
     })
     .await;
+}
+
+#[tokio::test]
+async fn each_registration_replaces_the_address() {
+    let server = Server::start().await;
+    for id in 1..=3 {
+        let mut sidecar = Sidecar::register(&server, id, false).await;
+        assert_eq!(sidecar.report(&["a"], &[]).await, ReportResult::Accepted);
+        assert_eq!(state(&server).await.unwrap().address, format!("http://engine-{id}:8000"));
+    }
+    server.stop().await;
 }
 
 #[tokio::test]

@@ -4,7 +4,9 @@
 use super::*;
 use crate::raw_client::RawClient;
 use prefixd_index::limits::RESERVED_TENANT;
+use prefixd_server::health::{HealthSampler, Readiness};
 use tokio_stream::StreamExt;
+use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
@@ -104,6 +106,21 @@ async fn serves_health_and_reflection() {
     let mut responses = client.server_reflection_info(tokio_stream::iter([request])).await.unwrap().into_inner();
     let listed = format!("{:?}", responses.next().await.unwrap().unwrap());
     assert!(listed.contains("inferencecache.v1alpha1.InferenceCache") && listed.contains("grpc.health.v1"), "{listed}");
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn the_health_sampler_notices_each_change_of_the_readiness() {
+    let server = Server::start().await;
+    let sampler = HealthSampler::new(&server.running.node, CancellationToken::new());
+    let readiness = sampler.readiness();
+    tokio::spawn(sampler.clone().run(server.running.node.clone()));
+    for step in ["first", "second"] {
+        let done = sampler.delay_readiness(step);
+        wait_until(step, async || *readiness.borrow() == Readiness::Unready(step.into())).await;
+        done.cancel();
+        wait_until("the node is ready", async || *readiness.borrow() == Readiness::Ready).await;
+    }
     server.stop().await;
 }
 

@@ -17,6 +17,7 @@ mod pd_route;
 mod policy_file;
 mod prompt_text;
 mod raw_client;
+mod reloads;
 mod removals;
 mod report_findings;
 mod streams;

@@ -49,10 +49,25 @@ impl Member {
 }
 
 /// Calls Status on the node port with this client certificate. Returns the name of the node.
-async fn node_name(addr: SocketAddr, ca: &TestCa, own: Option<&TestCertificate>) -> Result<String, String> {
+pub(super) async fn node_name(addr: SocketAddr, ca: &TestCa, own: Option<&TestCertificate>) -> Result<String, String> {
     let channel = connect(addr, None, client_tls(&TestFiles::new(), &ca.pem(), own)).await?;
     let status = AdminClient::new(channel).status(StatusRequest {}).await;
     status.map(|status| status.into_inner().node_name).map_err(|status| status.to_string())
+}
+
+/// Writes twice through each node, and checks that a lookup on that node reflects each acknowledgment.
+async fn read_own_writes(members: &[Member]) {
+    for member in members {
+        let url = format!("http://{}", member.bound.grpc);
+        let mut client = InferenceCacheClient::new(Endpoint::from_shared(url).unwrap().connect().await.unwrap());
+        for _ in 0..2 {
+            let ack = client.report_cache_state(tokio_stream::iter([update("p", 100)])).await;
+            assert!(ack.unwrap().into_inner().accepted, "writes are forwarded over mutual TLS");
+            assert_eq!(client.lookup_route(lookup("p")).await.unwrap().into_inner().reason_code, "PREFIX_MATCH");
+            client.publish_event(eviction("p")).await.unwrap();
+            assert_ne!(client.lookup_route(lookup("p")).await.unwrap().into_inner().reason_code, "PREFIX_MATCH");
+        }
+    }
 }
 
 #[tokio::test]
@@ -65,12 +80,7 @@ async fn three_nodes_form_a_cluster_over_mutual_tls_and_reject_other_clients() {
         members.push(Member::start(&format!("n{i}"), &peers, addr, &ca, &ca.issue(&["127.0.0.1"])).await);
     }
     wait_until("all nodes are ready", async || members.iter().all(Member::is_ready)).await;
-    for member in &members {
-        let url = format!("http://{}", member.bound.grpc);
-        let channel = Endpoint::from_shared(url).unwrap().connect().await.unwrap();
-        let ack = InferenceCacheClient::new(channel).report_cache_state(tokio_stream::iter([update("p", 100)])).await;
-        assert!(ack.unwrap().into_inner().accepted, "writes are forwarded over mutual TLS");
-    }
+    read_own_writes(&members).await;
     let node_port = members[0].bound.node;
     assert_eq!(node_name(node_port, &ca, Some(&ca.issue(&["operator"]))).await.unwrap(), "n0");
     for (what, own) in [
@@ -84,16 +94,21 @@ async fn three_nodes_form_a_cluster_over_mutual_tls_and_reject_other_clients() {
     let in_clear = Endpoint::from_shared(format!("http://{node_port}")).unwrap().connect_lazy();
     assert!(AdminClient::new(in_clear).status(StatusRequest {}).await.is_err());
 
-    // Replace the certificates of all nodes while the cluster is running.
-    for member in &members {
-        member.files.pair("node", &ca.issue_until(&["127.0.0.1"], 3999));
-    }
+    // Replace the CA and the certificates of all nodes while the cluster is running.
     let expiry = "prefixd_tls_certificate_expiry_timestamp_seconds{port=\"node\"}";
-    for member in &members {
-        wait_until("the new certificate is in force", async || {
-            metric_value(&get(member.bound.http, "/metrics").await.1, expiry) < Some(64_060_588_800.0)
-        })
-        .await;
+    let mut ca = ca;
+    for (year, unix_seconds) in [(2100, 4_102_444_800.0), (2200, 7_258_118_400.0)] {
+        ca = TestCa::new();
+        for member in &members {
+            member.files.write("ca.crt", &ca.pem());
+            member.files.pair("node", &ca.issue_until(&["127.0.0.1"], year));
+        }
+        for member in &members {
+            wait_until("the new certificate is in force", async || {
+                metric_value(&get(member.bound.http, "/metrics").await.1, expiry) == Some(unix_seconds)
+            })
+            .await;
+        }
     }
     members.pop().unwrap().running.stop(TIMEOUT).await.unwrap();
     wait_until_free(&addrs[2]).await;

@@ -298,12 +298,13 @@ async fn streams_metrics_by_name() {
     let names = vec!["inferencecache_index_entries".to_owned()];
     let request = wire::StreamMetricsRequest { names, interval_ms: 1 };
     let mut metrics = client.stream_metrics(request).await.unwrap().into_inner();
-    for _ in 0..2 {
-        let metric = tokio::time::timeout(TIMEOUT, metrics.message()).await.unwrap().unwrap().unwrap();
-        assert_eq!((&*metric.name, &*metric.r#type, metric.value), ("inferencecache_index_entries", "gauge", 1.0));
-        assert_eq!(metric.labels["model"], "m");
-        assert!(metric.timestamp_us > 0);
-    }
+    let mut next = async || tokio::time::timeout(TIMEOUT, metrics.message()).await.unwrap().unwrap().unwrap();
+    let metric = next().await;
+    assert_eq!((&*metric.name, &*metric.r#type, metric.value), ("inferencecache_index_entries", "gauge", 1.0));
+    assert_eq!(metric.labels["model"], "m");
+    assert!(metric.timestamp_us > 0);
+    report(&server, vec![update("b", 100)]).await;
+    wait_until("a later message has the new value", async || next().await.value == 2.0).await;
     let mut all = client.stream_metrics(wire::StreamMetricsRequest::default()).await.unwrap().into_inner();
     let first = all.message().await.unwrap().unwrap();
     assert!(first.name.starts_with("inferencecache_"), "{first:?}");

@@ -25,7 +25,7 @@ pub(super) async fn connect(addr: SocketAddr, name: Option<&str>, tls: ClientTls
     endpoint.connect_with_connector(connector).await.map_err(|error| format!("{error:?}"))
 }
 
-async fn lookup_reason(channel: Channel) -> Result<String, String> {
+pub(super) async fn lookup_reason(channel: Channel) -> Result<String, String> {
     let response = InferenceCacheClient::new(channel).lookup_route(lookup("p")).await;
     response.map(|response| response.into_inner().reason_code).map_err(|status| status.to_string())
 }
@@ -237,7 +237,7 @@ fn commands_report_an_invalid_certificate_file_with_its_flag() {
 }
 
 /// Sends GET to the internal HTTP port over TLS. Returns the status line.
-async fn get_from_internal_port(addr: SocketAddr, path: &str, ca: &str) -> Result<String, String> {
+pub(super) async fn get_from_internal_port(addr: SocketAddr, path: &str, ca: &str) -> Result<String, String> {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let mut stream =
         prefixd_net::tls::dial(&addr.to_string(), None, prefixd_net::client_config_from_ca(ca.as_bytes()).unwrap())

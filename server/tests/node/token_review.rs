@@ -110,7 +110,7 @@ async fn returns_503_when_the_api_server_is_unreachable_or_silent() {
 }
 
 #[tokio::test]
-async fn requires_an_api_server_certificate_from_the_configured_ca() {
+async fn each_review_uses_the_current_ca_and_the_current_own_token() {
     let (files, ca, other) = (TestFiles::new(), TestCa::new(), TestCa::new());
     let (cert, key) = files.pair("api", &ca.issue(&["127.0.0.1"]));
     let port = prefixd_net::certificates::PortCertificates::grpc(cert.into(), key.into(), None).unwrap();
@@ -132,17 +132,22 @@ async fn requires_an_api_server_certificate_from_the_configured_ca() {
             });
         }
     });
-    let (good, bad) = (files.write("ca", &ca.pem()), files.write("other", &other.pem()));
-    let own = files.write("own", "own");
-    for (ca, status) in [(good, 200), (bad, 503)] {
-        let server = Server::start_with(&[
-            ("token_review_url", &*url),
-            ("token_review_ca_file", &ca),
-            ("token_review_token_file", &own),
-            ("token_review_users", "ctl"),
-        ])
-        .await;
-        assert_eq!(server.status_with_token("GET", "/snapshot", "ctl/inferencecache.io/controller", "").await, status);
-        server.stop().await;
+    let server = Server::start_with(&[
+        ("token_review_url", &*url),
+        ("token_review_ca_file", &files.write("ca", &ca.pem())),
+        ("token_review_token_file", &files.write("own", "own")),
+        ("token_review_users", "ctl"),
+        ("reload_interval", "20ms"),
+    ])
+    .await;
+    assert_eq!(server.status_with_token("GET", "/snapshot", "ctl/inferencecache.io/controller", "").await, 200);
+    // The review of a user that isn't listed is never cached.
+    let status = async || server.status_with_token("GET", "/snapshot", "guest/inferencecache.io/controller", "").await;
+    for (file, wrong, right) in [("ca", other.pem(), ca.pem()), ("own", "expired".into(), "own".into())] {
+        for (content, expected) in [(wrong, 503), (right, 403)] {
+            files.write(file, &content);
+            wait_until(&format!("{expected} after a change of {file}"), async || status().await == expected).await;
+        }
     }
+    server.stop().await;
 }

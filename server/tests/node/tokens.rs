@@ -60,6 +60,12 @@ async fn checks_the_tokens_of_each_path_before_anything_else() {
         405,
         "the previous tokens must stay valid"
     );
+    for (file, path) in [("policy", "/policy"), ("controller", "/snapshot")] {
+        for token in [format!("second-{file}"), format!("third-{file}")] {
+            files.write(file, &token);
+            wait_until(&token, async || server.status_with_token("DELETE", path, &token, "").await == 405).await;
+        }
+    }
     server.stop().await;
 }
 
@@ -153,6 +159,13 @@ async fn checks_the_token_for_every_update_of_a_stream() {
     wait_until("the first update is applied", is_applied).await;
     let request = wire::StreamEventsRequest { tenant_id: "t".into(), model_id: "idle".into(), ..Default::default() };
     let mut events = client.stream_cache_events(with_token(request, "one")).await.unwrap().into_inner();
+    // The streams outlast a reload that keeps their token.
+    files.write("tenants", "one t\nthree u\n");
+    let is_added = async || {
+        let request = wire::LookupRouteRequest { tenant_id: "u".into(), ..lookup("q") };
+        server.client().await.lookup_route(with_token(request, "three")).await.is_ok()
+    };
+    wait_until("the added token is accepted", is_added).await;
     files.write("tenants", "two u\n");
     let revoked = tokio::time::timeout(TIMEOUT, events.message()).await.unwrap().unwrap_err();
     assert_eq!(revoked.code(), Code::Unauthenticated);

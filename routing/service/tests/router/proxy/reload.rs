@@ -84,6 +84,8 @@ async fn new_paths_of_keys_take_effect_together() {
     wait_until("the next attempt", async || site.server.metric(REJECTED).await.is_none()).await;
     wait_until("the engine gets the key", async || deliver(&mut site, NEW).await.1 == "Bearer secret").await;
     assert_eq!(site.chat("m", &[("x-api-key", OLD)]).await.unwrap().status(), StatusCode::UNAUTHORIZED);
+    files.write("key", "rotated");
+    wait_until("the key file is watched", async || deliver(&mut site, NEW).await.1 == "Bearer rotated").await;
 
     files.write("new-tokens", &format!("{OLD} default"));
     let reloads = r#"prefixd_file_reloads_total{file="tenant-token-file",result="ok"}"#;

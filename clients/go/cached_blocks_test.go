@@ -30,6 +30,27 @@ func TestPromptsInUseAreRepeatedAfterALoss(t *testing.T) {
 	expect(0, 1)
 	expect(3, 3)
 	expect(0, 3)
+	// A second, smaller loss.
+	expect(0, 2)
+	expect(0, 2)
+	expect(3, 3)
+}
+
+func TestEachHeartbeatHasTheLatestStatistics(t *testing.T) {
+	now := time.Now()
+	blocks := newCachedBlocks("t", "m", &inferencecache.RegisteredReplica{})
+	for _, pressure := range []float32{0.25, 0.5} {
+		blocks.setStats(&inferencecache.ReplicaStats{Pressure: pressure})
+		for _, wait := range []time.Duration{0, heartbeatInterval, heartbeatInterval} {
+			if got := blocks.wait(now); got != wait {
+				t.Fatalf("the next report is due in %v, want %v", got, wait)
+			}
+			now = now.Add(wait)
+			if stats := blocks.report(now).Update.Stats; stats.GetPressure() != pressure {
+				t.Fatalf("statistics %v, want pressure %v", stats, pressure)
+			}
+		}
+	}
 }
 
 func TestALargeCacheIsReportedInBatches(t *testing.T) {

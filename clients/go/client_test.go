@@ -33,6 +33,8 @@ type fakeNode struct {
 	reports []*engine.ReportRequest
 	// result is that of all reports; the zero value is for accepted ones.
 	result engine.ReportResponse_Result
+	// hasForgotten makes reports fail until the next registration.
+	hasForgotten bool
 	// answer decides what a call returns. If it is nil, calls succeed.
 	answer func(context.Context) error
 	// events is called for a stream of events.
@@ -92,11 +94,18 @@ func (n *fakeNode) ReportCacheState(stream grpc.ClientStreamingServer[inferencec
 }
 
 func (n *fakeNode) Register(ctx context.Context, request *engine.RegisterRequest) (*engine.RegisterResponse, error) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.hasForgotten = false
 	return &engine.RegisterResponse{Epoch: 7}, nil
 }
 
 func (n *fakeNode) Report(ctx context.Context, request *engine.ReportRequest) (*engine.ReportResponse, error) {
 	n.mu.Lock()
+	if n.hasForgotten {
+		n.mu.Unlock()
+		return &engine.ReportResponse{Result: engine.ReportResponse_NOT_REGISTERED}, nil
+	}
 	n.reports = append(n.reports, request)
 	n.mu.Unlock()
 	return &engine.ReportResponse{Result: cmp.Or(n.result, engine.ReportResponse_ACCEPTED)}, n.called(ctx)
@@ -333,6 +342,33 @@ func TestAReplacedReporterStops(t *testing.T) {
 	reporter.Close()
 	if calls := node.callCount(); calls != 1 {
 		t.Errorf("%d reports", calls)
+	}
+}
+
+func TestTheWholeCacheFollowsEachLossOfTheRegistration(t *testing.T) {
+	node := startNode(t, nil)
+	reporter := newClient(t, Config{}, node).ReportEngine("t", "m", &inferencecache.RegisteredReplica{BlockTokens: 1})
+	defer reporter.Close()
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+	defer cancel()
+	for round := range 3 {
+		reporter.AddTokens([]uint32{uint32(round)}, PromptOptions{})
+		if err := reporter.Flush(ctx); err != nil {
+			t.Fatal(err)
+		}
+		reported := map[string]bool{}
+		node.mu.Lock()
+		for _, report := range node.reports {
+			for _, prefix := range report.Update.Prefixes {
+				reported[string(prefix.PrefixHash)] = true
+			}
+		}
+		node.reports = nil
+		node.hasForgotten = true
+		node.mu.Unlock()
+		if len(reported) != round+1 {
+			t.Fatalf("%d blocks in round %d", len(reported), round)
+		}
 	}
 }
 

@@ -52,6 +52,12 @@ func (f *fakeName) resolveTo(nodes ...*fakeNode) {
 	f.client.nodes.update(f.client.nodes.servers[0])
 }
 
+func (f *fakeName) firstAddress() string {
+	f.client.nodes.mu.Lock()
+	defer f.client.nodes.mu.Unlock()
+	return f.client.nodes.servers[0].nodes[0].address
+}
+
 func report(t *testing.T, client *Client) {
 	t.Helper()
 	if _, err := client.ReportCacheState(t.Context(), nil); err != nil {
@@ -89,6 +95,26 @@ func TestACallFindsANodeAtANewAddress(t *testing.T) {
 				t.Errorf("%s answered", server)
 			}
 		})
+	}
+}
+
+func TestANameIsResolvedAgainAndAgain(t *testing.T) {
+	name := newFakeName(t, Config{}, "nodes.invalid:1")
+	nodes := name.client.nodes
+	now := time.Now()
+	for _, interval := range []time.Duration{resolveInterval, resolveIntervalAfterFailure} {
+		for range 2 {
+			moved := startNode(t, nil)
+			name.nodes.Store(&[]*fakeNode{moved})
+			now = now.Add(interval)
+			nodes.refresh(now, interval == resolveIntervalAfterFailure)
+			for deadline := time.Now().Add(10 * time.Second); name.firstAddress() != moved.address; {
+				if time.Now().After(deadline) {
+					t.Fatalf("the name was not resolved again after %v", interval)
+				}
+				time.Sleep(time.Millisecond)
+			}
+		}
 	}
 }
 

@@ -59,6 +59,20 @@ func TestAStreamContinuesOnAnotherNode(t *testing.T) {
 	}
 }
 
+func TestAStreamContinuesAfterEachBreak(t *testing.T) {
+	node := startNode(t, nil)
+	node.events = history(1, status.Error(codes.Unavailable, "the node stops"))
+	stream, err := newClient(t, Config{}, node).StreamCacheEvents(t.Context(), &inferencecache.StreamEventsRequest{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for want := uint64(1); want <= 4; want++ {
+		if event, err := stream.Recv(); err != nil || event.LogIndex != want {
+			t.Fatalf("event %v, error %v, want event %d", event, err, want)
+		}
+	}
+}
+
 func TestAStreamThatBreaksBeforeItsFirstEventMissesNone(t *testing.T) {
 	a, b := startNode(t, nil), startNode(t, nil)
 	a.events = history(0, status.Error(codes.Unavailable, "the node stops"))

@@ -92,14 +92,25 @@ def test_statistics_are_sent_at_once() -> None:
     assert (stats.pressure, stats.waiting_requests, stats.HasField("running_requests")) == (0.5, 0, False)
 
 
-def test_a_prompt_is_repeated_after_a_loss() -> None:
+def test_each_heartbeat_has_the_latest_statistics() -> None:
+    blocks = registered()
+    now = 0.0
+    for pressure in (0.25, 0.5):
+        blocks.set_stats(prefixd.ReplicaStats(pressure=pressure))
+        for wait_s in (0, HEARTBEAT_S, HEARTBEAT_S):
+            assert blocks.wait_s(now) == wait_s
+            now += wait_s
+            assert blocks.report(now).update.stats.pressure == pressure
+
+
+def test_a_prompt_is_repeated_after_each_loss() -> None:
     for parent in (b"a", b""):
         blocks = registered()
         blocks.add("", [b"a"], 16, T1)
         blocks.add("", [b"b"], 32, T1, parent)
-        for second, expected in enumerate([2, 0, 2, 0, 0]):
+        for second, (expected, entries) in enumerate([(2, 1), (0, 1), (2, 1), (0, 1), (0, 1), (0, 2), (0, 1), (0, 1), (2, 2)]):
             assert len(added(blocks.report(second))) == expected
-            blocks.accepted(engine_pb.ReportResponse(entries=1), second)
+            blocks.accepted(engine_pb.ReportResponse(entries=entries), second)
 
 
 def test_ancestors_are_reported_once_in_each_period() -> None:

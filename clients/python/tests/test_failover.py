@@ -7,10 +7,12 @@ from typing import Any
 
 import grpc
 import pytest
+from google.protobuf.message import Message
 
 import prefixd
 from prefixd import _health
 from prefixd._nodes import Target
+from prefixd._proto import engine_pb2 as engine_pb
 from prefixd._proto import inferencecache_pb2 as pb
 from prefixd._retry import Attempts
 from tests.conftest import result
@@ -167,3 +169,25 @@ def test_a_reporter_can_be_closed_without_a_cluster(unused_address: str, capfd: 
     reporter._thread.join(30)
     assert not reporter._thread.is_alive()
     assert "Traceback" not in capfd.readouterr().err
+
+
+def test_the_whole_cache_follows_each_loss_of_the_registration(fake_node: Fake) -> None:
+    index: dict[str, set[bytes]] = {}
+
+    def answer(request: Any, _context: grpc.ServicerContext) -> Message:
+        if isinstance(request, engine_pb.RegisterRequest):
+            index["r"] = set()
+            return engine_pb.RegisterResponse(epoch=1)
+        hashes = index.get("r")
+        if hashes is None:
+            return engine_pb.ReportResponse(result=engine_pb.ReportResponse.NOT_REGISTERED)
+        hashes.update(entry.prefix_hash for entry in request.update.prefixes)
+        return engine_pb.ReportResponse(result=engine_pb.ReportResponse.ACCEPTED)
+
+    with prefixd.Client(fake_node(answer=answer).address) as client, client.report_engine("r", "m", block_tokens=1) as reporter:
+        expected: set[bytes] = set()
+        for token in range(3):
+            index.clear()
+            expected.update(reporter.add_tokens([token]))
+            reporter.flush()
+            assert index["r"] == expected

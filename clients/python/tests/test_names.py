@@ -69,6 +69,17 @@ async def test_a_call_finds_a_node_at_a_new_address(
     assert (await result(client.lookup_route("m", [1]))).reason == "moved"
 
 
+def test_a_name_is_resolved_again_and_again(addresses: list[str]) -> None:
+    nodes = _nodes.Nodes([NAME])
+    for port, (now, after_failure) in enumerate([(0, False), (10, False), (20, False), (21, True), (22, True)], 1):
+        addresses[:] = [f"127.0.0.1:{port}"]
+        nodes.refresh(now, after_failure=after_failure)
+        resolver = nodes._servers[0].resolver
+        assert resolver is not None
+        resolver.join()
+        assert [target.address for target in nodes.targets] == addresses
+
+
 async def test_writes_stay_on_their_node_when_addresses_are_added(connect: Connect, fake_node: Fake, resolve_to: Resolve) -> None:
     fakes: list[FakeNode] = []
     client = connect(NAME)

@@ -36,10 +36,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_repeat_follows_the_end_of_a_loss() {
+    fn a_repeat_follows_the_end_of_each_loss() {
         let mut dropped = DroppedEntries::default();
         let start = Instant::now();
-        for (second, indexed, expected) in [(0, 9, false), (3, 8, false), (5, 7, false), (7, 7, true), (20, 7, false)] {
+        let first_loss = [(0, 9, false), (3, 8, false), (5, 7, false), (7, 7, true), (20, 7, false)];
+        let smaller_loss = [(21, 9, false), (22, 8, false), (24, 8, true)];
+        for (second, indexed, expected) in first_loss.into_iter().chain(smaller_loss) {
             let now = start + Duration::from_secs(second);
             dropped.record(9, indexed, now);
             assert_eq!(dropped.take_repeat(now), expected, "at {second} s");

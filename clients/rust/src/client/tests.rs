@@ -1,6 +1,7 @@
 //! Tests of the client with gRPC servers that fail in various ways.
 
 mod names;
+mod reporter;
 
 use prefixd_test_support::{clock, ports};
 
@@ -117,13 +118,16 @@ impl InferenceCache for Service {
         Err(Status::unimplemented("not used by these tests"))
     }
 
-    type StreamCacheEventsStream = Empty<pb::CacheEvent>;
+    type StreamCacheEventsStream = tokio_stream::Iter<std::option::IntoIter<Result<pb::CacheEvent, Status>>>;
 
+    /// Sends the event after the requested position, if there is a position, and ends the stream.
     async fn stream_cache_events(
         &self,
-        _: Request<pb::StreamEventsRequest>,
+        request: Request<pb::StreamEventsRequest>,
     ) -> Result<Response<Self::StreamCacheEventsStream>, Status> {
-        Ok(Response::new(tokio_stream::empty()))
+        let after = request.into_inner().after_log_index;
+        let event = (after > 0).then(|| Ok(pb::CacheEvent { log_index: after + 1, ..Default::default() }));
+        Ok(Response::new(tokio_stream::iter(event)))
     }
 
     type StreamMetricsStream = Empty<pb::Metric>;
@@ -393,6 +397,16 @@ async fn a_stream_that_always_ends_gives_an_error_in_time() {
     for _ in 0..2 {
         let error = events.next().await.unwrap_err();
         assert!(matches!(error, Error::Exhausted { attempts: 2.., .. }), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_stream_continues_after_its_last_event_each_time_it_ends() {
+    let (_, address, _task) = serve("a", Behavior::Accept).await;
+    let request = pb::StreamEventsRequest { after_log_index: 1, ..Default::default() };
+    let mut events = client(&[&address]).events(request).await.unwrap();
+    for log_index in 2..=5 {
+        assert_eq!(events.next().await.unwrap().log_index, log_index);
     }
 }
 

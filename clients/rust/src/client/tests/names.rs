@@ -70,14 +70,15 @@ async fn a_name_is_resolved_again_and_again() {
     let addresses = Arc::clone(&current);
     Arc::get_mut(&mut client.inner).unwrap().resolve = Box::new(move |_, _| Ok(addresses.lock().unwrap().clone()));
     let mut now = Instant::now();
-    for port in 1..=3 {
+    // A name is due after 10 s, or after 1 s if a call has failed.
+    for (port, seconds, attempts) in [(1, 0, 0), (2, 10, 0), (3, 10, 0), (4, 1, 1), (5, 1, 1)] {
         let address = SocketAddr::from(([127, 0, 0, 1], port));
         *current.lock().unwrap() = vec![address];
-        now += Duration::from_secs(10);
+        now += Duration::from_secs(seconds);
         let deadline = Instant::now() + Duration::from_secs(30);
         while *client.inner.all()[0].description != format!("{NAME} ({address})") {
             assert!(Instant::now() < deadline, "the name was never resolved to {address}");
-            client.inner.refresh(now, 0);
+            client.inner.refresh(now, attempts);
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }

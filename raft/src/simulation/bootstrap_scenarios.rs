@@ -110,7 +110,6 @@ fn assess_recoveries() {
     for process in process::members() {
         executor::spawn(async move {
             let Some(assessment) = request_recovery(&process, RecoverRequest::default()).await else { return };
-            count("recovery allowed", process.host.number, (0, 0));
             check(Invariant::Recovery, is_quorum_lost(), || format!("{assessment}: {}", describe_hosts()));
         });
     }

@@ -7,7 +7,7 @@ use crate::simulation::eviction_model::{Entries, Limits, ModelEntry};
 use crate::simulation::executor::{self, Group};
 use crate::simulation::hosts::Host;
 use crate::simulation::process::{self, Process};
-use crate::simulation::world::{Invariant, WALL_AT_START_US, check, count, fail, trace, world};
+use crate::simulation::world::{Invariant, Limit, WALL_AT_START_US, check, count, fail, trace, world};
 use crate::types::{LogId, Membership, Payload};
 use crate::{Node, cluster_id, entry_codec};
 use prefixd_index::command::{Batch, Command, StampedCommand};
@@ -325,8 +325,7 @@ impl Checker {
         });
         let elapsed_us = executor::elapsed().as_micros() as u64;
         let latest_us = WALL_AT_START_US + elapsed_us + elapsed_us / 80 + 200_000;
-        // A recovered cluster begins with one voter, whose clock nothing can correct.
-        let follows_wrong_clock = is_recovered && world().count_of("clock jump") > 0;
+        let follows_wrong_clock = is_recovered && world().has_reached(Limit::WrongClock);
         check(Invariant::Time, time_us <= latest_us || follows_wrong_clock, || {
             format!("host {host} is at {time_us} us at index {index}, {} us ahead", time_us - latest_us)
         });

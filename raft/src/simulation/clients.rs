@@ -5,7 +5,7 @@
 use crate::simulation::checker::{HASHES, Operation, hash_bytes, replica, tenant, tokens};
 use crate::simulation::executor::{self, chance, pause_ms, random_in};
 use crate::simulation::process::{self, Process, timing};
-use crate::simulation::world::{Invariant, check, count, trace, world};
+use crate::simulation::world::{Invariant, Limit, check, count, trace, world};
 use crate::write::early_acks::MAX_OPEN_TIME;
 use crate::{DefaultAck, Node};
 use prefixd_index::delta::{Chain, Delta, EntryGroup, Event, EventKind, SingleHashes, Stats, Update};
@@ -120,8 +120,7 @@ async fn submit_early(client: u64, operation: Operation) -> bool {
         // A write is given up together with the oldest one of its queue, and without a last pause between attempts.
         let least_wait = timing().propose_timeout - MAX_OPEN_TIME - Duration::from_millis(250);
         let waited = accepted_at.elapsed();
-        // A lack of disk space isn't retried.
-        let is_early = waited < least_wait && world().count_of("disk fills up") == 0;
+        let is_early = waited < least_wait && !world().has_reached(Limit::FullDisk);
         let is_counted = lost_blocks(&node) > lost_before;
         check(Invariant::EarlyAck, is_counted && !is_early, || {
             format!("write {id} was lost after {waited:?}; counted: {is_counted}")

@@ -10,6 +10,7 @@ use crate::simulation::process::Process;
 use crate::simulation::world::{Invariant, PlantedBug, check, count, trace, world};
 use crate::types::Membership;
 use prefixd_index::command::Command;
+use prefixd_storage::log::WITNESS_FILE_NAME;
 use prefixd_storage::{
     FailureKind, FaultHook, FileLog, Identity, LogError, LogFile, LogPos, LogRecord, LogState, LogStats, LogStore,
     OnDurable, StorageFailure, Vote, identity_path,
@@ -39,7 +40,7 @@ pub(super) fn take_awaited_sync() -> Option<SyncResult> {
 /// What the logs of a run have reported as durable, including the logs that are lost.
 #[derive(Default)]
 pub(super) struct DurableHistory {
-    /// The ids of the disks that have stored each position.
+    /// The ids of the disks that have stored each position, and haven't truncated it.
     pub(super) holders: BTreeMap<LogPos, BTreeSet<u64>>,
     /// The memberships that were appended to any log.
     pub(super) memberships: BTreeMap<LogPos, Membership>,
@@ -68,13 +69,21 @@ pub(super) struct Disk {
     pub(super) faults: DiskFaults,
     /// The id of the disk whose older copy was put back, if there is one.
     pub(super) rolled_back_id: Cell<Option<u64>>,
+    /// The id of the disk whose files were damaged, if there is one.
+    damaged_id: Cell<Option<u64>>,
     /// The log that was opened last.
     log: RefCell<Option<Rc<Log>>>,
 }
 
 impl Disk {
     pub(super) fn new(dir: PathBuf) -> Self {
-        Self { dir, faults: DiskFaults::default(), rolled_back_id: Cell::new(None), log: RefCell::default() }
+        Self {
+            dir,
+            faults: DiskFaults::default(),
+            rolled_back_id: Cell::new(None),
+            damaged_id: Cell::new(None),
+            log: RefCell::default(),
+        }
     }
 
     /// Reads the identity file; `None` if the disk is empty.
@@ -127,6 +136,19 @@ impl Disk {
         }
         _ = fs::remove_dir_all(target);
         copy_tree(&self.dir, target);
+    }
+
+    /// True if this is the disk `node_id` of the cluster, and has neither been damaged nor replaced by an old copy.
+    pub(super) fn is_intact(&self, node_id: u64, cluster_id: u128) -> bool {
+        let Some(identity) = self.identity() else { return false };
+        let is_spoiled = [self.rolled_back_id.get(), self.damaged_id.get()].contains(&Some(node_id));
+        identity.node_id == node_id && identity.cluster_id == Some(cluster_id) && !is_spoiled
+    }
+
+    /// Overwrites the witness of the log. No process may run.
+    pub(super) fn damage(&self) {
+        _ = fs::write(self.dir.join(WITNESS_FILE_NAME), "damaged");
+        self.damaged_id.set(self.identity().map(|identity| identity.node_id));
     }
 
     /// Deletes all files. No process may run.
@@ -210,8 +232,13 @@ impl Log {
     }
 
     /// True if a fault of the disk has ended the log.
-    pub(super) fn has_failed(&self) -> bool {
+    fn has_failed(&self) -> bool {
         matches!(*self.error.borrow(), Some(LogError::Failed(_)))
+    }
+
+    /// True if a fault has ended the log that, unlike a full disk, also ends the process.
+    pub(super) fn has_failed_for_good(&self) -> bool {
+        matches!(&*self.error.borrow(), Some(LogError::Failed(failure)) if failure.kind != FailureKind::DiskFull)
     }
 
     fn check_open(&self) -> Result<(), LogError> {
@@ -283,7 +310,12 @@ impl Log {
                     return;
                 }
             }
-            Change::Truncate(_) | Change::Purge(_) => {}
+            Change::Truncate(last_kept) => {
+                for (_, holders) in history.holders.iter_mut().filter(|(pos, _)| Some(pos.index) > last_kept) {
+                    holders.remove(&self.node_id);
+                }
+            }
+            Change::Purge(_) => {}
         }
         self.writer.borrow_mut().unwritten.push(change);
     }
@@ -319,8 +351,14 @@ impl Log {
             if let Change::Append(records) = &change {
                 self.writer.borrow_mut().unconfirmed.extend_from_slice(records);
             }
-            if position < kept {
-                self.make_durable(change);
+            match change {
+                _ if position < kept => self.make_durable(change),
+                Change::Append(mut records) if position == kept && records.len() > 1 => {
+                    count("append torn", self.host, (0, 0));
+                    records.truncate(random_in(0..records.len()));
+                    self.make_durable(Change::Append(records));
+                }
+                _ => {}
             }
             callbacks.push(done);
         }

@@ -5,7 +5,7 @@ use crate::simulation::executor::{self, ROOT_GROUP, chance, pause_ms, pick, rand
 use crate::simulation::hosts::{self, Host};
 use crate::simulation::network::Link;
 use crate::simulation::process::{self, crash_for};
-use crate::simulation::world::{change_link, count, disconnect, heal_links, trace, world};
+use crate::simulation::world::{Limit, change_link, count, disconnect, heal_links, trace, world};
 use rand::seq::SliceRandom;
 use std::rc::Rc;
 use std::time::Duration;
@@ -55,6 +55,7 @@ fn disk_fault(host: Rc<Host>, longest: Duration) {
         _ => {
             let (is_low, is_full) = pick(&[(true, false), (false, true), (true, true)]);
             count("disk fills up", host.number, (is_low.into(), is_full.into()));
+            world().reach_limit(Limit::FullDisk);
             faults.is_low.set(is_low);
             faults.is_full.set(is_full);
             executor::spawn_in(ROOT_GROUP, async move {
@@ -117,6 +118,7 @@ async fn random_fault() {
         80..84 => {
             let jump_us: i64 = random_in(-3_600_000_000..=3_600_000_000);
             count("clock jump", HOST_WITH_BAD_CLOCK, (jump_us.unsigned_abs(), u64::from(jump_us > 0)));
+            world().reach_limit(Limit::WrongClock);
             hosts::host(HOST_WITH_BAD_CLOCK).clock_offset_us.update(|offset_us| offset_us + jump_us);
         }
         84..87 => {

@@ -108,6 +108,11 @@ async fn remove_host(host: &Host) {
         process::crash(host);
         wait_until_complete().await;
         count("a node is removed by --members", host.number, (0, 0));
+    } else if chance(0.5) {
+        process::crash(host);
+        let disk_id = format!("{:016x}", host.node_id().unwrap());
+        repeat_until_complete(&[ChangeRequest::Remove(disk_id)]).await;
+        count("a stopped node is removed", host.number, (0, 0));
     } else {
         repeat_until_complete(&[ChangeRequest::Remove(host.peer().name)]).await;
         count("a node is removed by command", host.number, (0, 0));
@@ -138,8 +143,8 @@ pub(super) async fn run(stopping: CancellationToken) {
         let unused = hosts::all().into_iter().find(|host| host.flags.borrow().is_none());
         match (random_in(0..6), unused) {
             (0, Some(unused)) => add_host(&unused).await,
-            (1, _) if in_use.len() > 3 => remove_host(&host).await,
-            (2, _) => replace_disk(&host).await,
+            (1, _) if in_use.len() > 2 => remove_host(&host).await,
+            (2, _) if in_use.len() > 2 => replace_disk(&host).await,
             (3, _) if chance(0.5) => old_disks::roll_back(&[host]).await,
             (3, _) => old_disks::roll_back(&hosts::other_than(&host)).await,
             (4, _) => recoveries::recover_after_accident(true).await,

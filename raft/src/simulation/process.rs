@@ -35,6 +35,7 @@ pub(super) struct Process {
     node: OnceCell<Node>,
     /// The applied log index that the checker has last seen.
     checked_index: Cell<u64>,
+    has_run_raft: Cell<bool>,
 }
 
 fn config(host: &Host) -> Option<NodeConfig> {
@@ -84,6 +85,7 @@ pub(super) fn start(host: &Rc<Host>) {
         stop: Notify::new(),
         node: OnceCell::new(),
         checked_index: Cell::default(),
+        has_run_raft: Cell::default(),
     });
     trace("start", host.number, (process.group, 0));
     host.process.replace(Some(process.clone()));
@@ -218,7 +220,7 @@ impl Process {
         };
         self.checked_index.set(node.applied_index());
         executor::spawn(self.clone().watch_identity());
-        executor::spawn(self.clone().watch_for_unnoticed_copy());
+        executor::spawn(self.clone().watch_start_of_raft());
         tokio::select! {
             biased;
             error = node.exit_required() => return self.exit(&error.to_string()),
@@ -249,7 +251,9 @@ impl Process {
     fn exit(&self, error: &str) {
         let host = &self.host;
         trace(error, host.number, (0, 0));
-        let has_disk_fault = host.disk.faults.is_full.get() || host.disk.log().is_some_and(|log| log.has_failed());
+        let has_started = self.has_run_raft.get() && self.checked_index.get() > 0;
+        let starts_on_full_disk = !has_started && host.disk.faults.is_full.get();
+        let has_disk_fault = starts_on_full_disk || host.disk.log().is_some_and(|log| log.has_failed_for_good());
         let is_refused = self.node.get().is_some() && host.cluster_id().is_none();
         if error.contains("panicked") || !(has_disk_fault || is_refused) {
             fail(Invariant::Alive, format!("host {} has ended: {error}", host.number));
@@ -289,10 +293,12 @@ impl Process {
         }
     }
 
-    /// Notes if the node takes part in Raft with an old copy of its disk.
-    async fn watch_for_unnoticed_copy(self: Rc<Self>) {
+    /// Notes that the node takes part in Raft, and whether it does so with an old copy of its disk.
+    async fn watch_start_of_raft(self: Rc<Self>) {
         let me = self.node().unwrap().inner.context.raft.wait_until_running().await.me;
+        self.has_run_raft.set(true);
         if self.host.disk.rolled_back_id.get() == Some(me.node_id) {
+            count("an old copy takes part", self.host.number, (0, 0));
             world().reach_limit(Limit::UnnoticedCopy);
         }
     }

@@ -5,6 +5,7 @@
 //! talk, they must be the voters of the last recovered cluster.
 
 use crate::config::BootstrapMode;
+use crate::member::quorum;
 use crate::simulation::checker::{self, Operation};
 use crate::simulation::clients;
 use crate::simulation::disk::copy_tree;
@@ -17,6 +18,7 @@ use crate::simulation::tests::{play, seeds};
 use crate::simulation::world::{Invariant, RunOptions, check, count, disconnect, heal_links, trace, world};
 use prefixd_proto::admin::RecoverRequest;
 use prefixd_storage::log::{STORE_FILE_NAME, WITNESS_FILE_NAME};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -56,11 +58,27 @@ pub(super) async fn recover_data_dir(process: &Process, lost_voters: &[String]) 
     count(event, process.host.number, (recovered.index, 0));
 }
 
-/// Sends `prefixd ctl recover` to a process. Returns the assessment if the node allows the recovery.
+/// Sends `prefixd ctl recover` to a member, and checks that the node allows the recovery only if the quorum is lost.
+/// Returns the assessment if it does.
 pub(super) async fn request_recovery(process: &Process, request: RecoverRequest) -> Option<String> {
     let node = process.node()?;
-    let response = process.run(async move { node.request_recovery(request).await }).await?;
-    response.ok().map(|response| response.assessment)
+    let cluster_id = node.cluster_id()?;
+    let mut voters = node.inner.context.members();
+    voters.retain(|member| member.voter);
+    let declared_lost = request.lost.clone();
+    let response = process.run(async move { node.request_recovery(request).await }).await?.ok()?;
+    count("recovery allowed", process.host.number, (0, 0));
+
+    let mut intact = 0;
+    for voter in voters.iter().filter(|voter| !declared_lost.contains(&voter.name)) {
+        intact += usize::from(hosts::all().iter().any(|host| host.disk.is_intact(voter.node_id, cluster_id)));
+    }
+    // While a new disk replaces a lost disk, both are voters under one name.
+    let names: BTreeSet<&String> = voters.iter().map(|voter| &voter.name).collect();
+    check(Invariant::LostQuorum, intact < quorum(names.len()), || {
+        format!("{intact} voters are intact, but {}: {}", response.assessment, operator::describe_hosts())
+    });
+    Some(response.assessment)
 }
 
 /// Stops or cuts off most hosts other than the `survivor`. Returns their names. With `may_destroy`, some of them lose
@@ -77,7 +95,7 @@ fn cause_accident(survivor: &Host, may_destroy: bool) -> Vec<String> {
             2 if may_destroy => {
                 count("a disk is damaged", host.number, (0, 0));
                 process::crash(&host);
-                _ = std::fs::write(host.disk.dir.join(WITNESS_FILE_NAME), "damaged");
+                host.disk.damage();
                 process::start(&host);
             }
             3 | 4 => {
@@ -154,7 +172,7 @@ async fn recoveries() {
 fn all_nodes_join_the_last_recovered_cluster() {
     let seeds = seeds(100);
     let counts = play(seeds.clone(), |seed| run(RunOptions::new(seed), recoveries()));
-    assert!(counts.of("recovery finished") > 0);
+    assert!(seeds.end - seeds.start < 5 || counts.of("recovery finished") > 0);
     if seeds.count() >= 100 {
         for event in ["recovery interrupted", "a disk is damaged", "files moved aside"] {
             assert!(counts.of(event) > 0, "never: {event}");

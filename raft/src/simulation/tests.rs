@@ -20,6 +20,7 @@ const EXPECTED_EVENTS: &[&str] = &[
     "a node is added by command",
     "a node is removed by --members",
     "a node is removed by command",
+    "a stopped node is removed",
     "access counts",
     "acknowledged",
     "acknowledged early",
@@ -133,6 +134,7 @@ fn a_seed_always_gives_the_same_run() {
 }
 
 /// Asserts that a seed violates one of the `expected` invariants. The search starts at a seed that is known to do so.
+/// A change of the node can alter the run of that seed. The test then takes longer, and prints the seed to use instead.
 pub(super) fn assert_some_seed_violates(first_seed: u64, expected: &[Invariant], run: impl Fn(u64) -> Outcome + Sync) {
     let found = Mutex::new(Vec::new());
     let is_expected = |outcome: Outcome| {
@@ -162,7 +164,7 @@ fn detects_an_acknowledgement_before_the_sync() {
 #[test]
 fn detects_an_acknowledgement_before_the_sync_without_looking_at_disks() {
     let expected = [Invariant::Committed, Invariant::Digest, Invariant::Acknowledged];
-    assert_detected(0, PlantedBug::AcknowledgeBeforeSync, false, &expected);
+    assert_detected(12, PlantedBug::AcknowledgeBeforeSync, false, &expected);
 }
 
 #[test]
@@ -173,20 +175,20 @@ fn detects_a_vote_that_is_not_persisted() {
 #[test]
 fn detects_a_vote_that_is_not_persisted_without_looking_at_disks() {
     let expected = [Invariant::OneLeader, Invariant::Committed, Invariant::Digest, Invariant::Acknowledged];
-    assert_detected(0, PlantedBug::VoteNotPersisted, false, &expected);
+    assert_detected(403, PlantedBug::VoteNotPersisted, false, &expected);
 }
 
 #[test]
 fn detects_an_ignored_sync_failure() {
-    assert_detected(0, PlantedBug::FailedSyncIgnored, true, &[Invariant::OnQuorum]);
+    assert_detected(50, PlantedBug::FailedSyncIgnored, true, &[Invariant::OnQuorum]);
 }
 
 #[test]
 fn detects_a_clock_that_is_read_while_applying() {
-    assert_detected(0, PlantedBug::ClockInApply, false, &[Invariant::Digest]);
+    assert_detected(2, PlantedBug::ClockInApply, false, &[Invariant::Digest]);
 }
 
 #[test]
 fn detects_a_retry_that_restores_an_evicted_entry() {
-    assert_detected(0, PlantedBug::NewSessionPerRetry, false, &[Invariant::StaysEvicted]);
+    assert_detected(192, PlantedBug::NewSessionPerRetry, false, &[Invariant::StaysEvicted]);
 }

@@ -12,7 +12,7 @@ use prefixd_net::environment::{Simulation, set_simulation};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;
@@ -60,6 +60,7 @@ pub(super) enum Invariant {
     Positions,
     Alive,
     Recovery,
+    LostQuorum,
     Failover,
     Progress,
 }
@@ -88,30 +89,28 @@ impl fmt::Display for Invariant {
             Invariant::Positions => "purged <= snapshot <= applied <= committed",
             Invariant::Alive => "no node stops by itself",
             Invariant::Recovery => "the cluster recovers when the faults end",
+            Invariant::LostQuorum => "a node allows a recovery only if the quorum is lost",
             Invariant::Failover => "a leader is replaced promptly if it can't serve, and only then",
             Invariant::Progress => "a write commits soon whenever Raft can elect a leader",
         })
     }
 }
 
-/// A limit that docs/limits.md describes. Once a run has reached it, the invariants that it names are no longer checked.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+/// A limit that docs/limits.md describes, and that exempts a run from some checks once the run has reached it.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Limit {
-    /// "Copies of volumes": an old copy has started under the member's own name while no peer could reject it. The
-    /// cluster may then lose committed entries, and two leaders may share a term.
+    /// An old copy of a volume takes part in Raft. The cluster may then lose committed entries, and two leaders may
+    /// share a term. Only [`HOLD_WITH_OLD_COPIES`] are checked from then on.
     UnnoticedCopy,
+    /// A disk has run out of space. A removal that was acknowledged early can then be lost before its time limit.
+    FullDisk,
+    /// A wall clock has jumped. A recovered cluster begins with one voter, whose clock nothing can correct.
+    WrongClock,
 }
 
-impl Limit {
-    fn excludes(self, invariant: Invariant) -> bool {
-        match self {
-            Self::UnnoticedCopy => !matches!(
-                invariant,
-                Invariant::OneCluster | Invariant::KeepsCommitted | Invariant::Recovery | Invariant::Progress
-            ),
-        }
-    }
-}
+/// The invariants that hold even after [`Limit::UnnoticedCopy`].
+const HOLD_WITH_OLD_COPIES: [Invariant; 4] =
+    [Invariant::OneCluster, Invariant::KeepsCommitted, Invariant::Recovery, Invariant::Progress];
 
 /// Options of a run.
 #[derive(Clone, Debug)]
@@ -120,7 +119,7 @@ pub(super) struct RunOptions {
     pub(super) bug: PlantedBug,
     /// Also check what only a simulation can see: the content of the disks, and votes from before a crash.
     pub(super) checks_disks: bool,
-    /// Also check the invariants that a [`Limit`] excludes.
+    /// Also make the checks from which a [`Limit`] exempts a run.
     pub(super) ignores_limits: bool,
     /// Print all events, and the logs of the nodes.
     pub(super) is_verbose: bool,
@@ -228,7 +227,7 @@ pub(super) struct World {
     /// The checker of each cluster, by its id.
     pub(super) checkers: RefCell<BTreeMap<u128, Rc<RefCell<Checker>>>>,
     links: RefCell<BTreeMap<(u64, u64), Link>>,
-    reached_limit: Cell<Option<Limit>>,
+    reached_limits: RefCell<BTreeSet<Limit>>,
     trace: RefCell<DefaultHasher>,
     outcome: RefCell<Outcome>,
     /// Contains the data directories and their copies.
@@ -280,7 +279,7 @@ impl World {
             durable: RefCell::default(),
             checkers: RefCell::default(),
             links: RefCell::default(),
-            reached_limit: Cell::new(None),
+            reached_limits: RefCell::default(),
             trace: RefCell::default(),
             outcome: RefCell::default(),
             dir,
@@ -302,15 +301,12 @@ impl World {
         self.links.borrow().get(&(from, to)).copied().unwrap_or_default()
     }
 
-    /// The number of events of one kind so far.
-    pub(super) fn count_of(&self, event: &str) -> u64 {
-        self.outcome.borrow().counts.of(event)
+    pub(super) fn reach_limit(&self, limit: Limit) {
+        self.reached_limits.borrow_mut().insert(limit);
     }
 
-    pub(super) fn reach_limit(&self, limit: Limit) {
-        if !self.options.ignores_limits && self.reached_limit.replace(Some(limit)).is_none() {
-            count("limit reached", 0, (limit as u64, 0));
-        }
+    pub(super) fn has_reached(&self, limit: Limit) -> bool {
+        !self.options.ignores_limits && self.reached_limits.borrow().contains(&limit)
     }
 }
 
@@ -355,7 +351,7 @@ pub(super) fn count(event: &'static str, host: u64, detail: (u64, u64)) {
 /// Reports a violated invariant, which ends the run unless a [`Limit`] excludes the invariant.
 pub(super) fn fail(invariant: Invariant, message: String) {
     let world = world();
-    if world.reached_limit.get().is_some_and(|limit| limit.excludes(invariant)) {
+    if world.has_reached(Limit::UnnoticedCopy) && !HOLD_WITH_OLD_COPIES.contains(&invariant) {
         if invariant == Invariant::Alive {
             println!("seed {}, after a documented limit: {message}", world.options.seed);
         }

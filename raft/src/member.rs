@@ -30,7 +30,7 @@ pub fn quorum(voters: usize) -> usize {
 
 /// Chooses the next leader from pairs of a node id and the end of its log. The longest log wins, and then the highest
 /// id.
-pub(crate) fn choose_successor<End: Ord>(nodes: impl IntoIterator<Item = (u64, End)>) -> Option<u64> {
+pub(crate) fn choose_next_leader<End: Ord>(nodes: impl IntoIterator<Item = (u64, End)>) -> Option<u64> {
     let (_, id) = nodes.into_iter().map(|(id, end)| (end, id)).max()?;
     Some(id)
 }

@@ -293,11 +293,11 @@ impl Run {
         self.inject(fault, leader, follower).await;
         let injected = Instant::now();
         if effect != Leader::Stays {
-            let is_successor = |id: u64| effect == Leader::IsElected || id != before.node_id;
+            let is_new_leader = |id: u64| effect == Leader::IsElected || id != before.node_id;
             let what = format!("a new leader after {fault:?}");
             self.cluster
                 .wait_status(observer, &what, |status| {
-                    status.term > before.term && status.leader.is_some_and(is_successor)
+                    status.term > before.term && status.leader.is_some_and(is_new_leader)
                 })
                 .await;
         }

@@ -1,7 +1,7 @@
 //! A leader whose disk is low on space transfers leadership to a voter that has space.
 
 use crate::consensus::instance::{Raft, RunningRaft};
-use crate::member::choose_successor;
+use crate::member::choose_next_leader;
 use crate::membership::raft_metrics::matched;
 use crate::membership::state::MembershipState;
 use futures::StreamExt;
@@ -37,13 +37,13 @@ async fn hand_off_leadership(membership: &MembershipState, own_id: u64, raft: &R
         }
     }
     let log_ends = with_space.into_iter().map(|id| (id, matched(&metrics, id)));
-    let Some(successor) = choose_successor(log_ends) else { return };
+    let Some(transferee) = choose_next_leader(log_ends) else { return };
     // A voter that lacks entries can't win the election. It soon has them, since this leader proposes nothing new.
-    if matched(&metrics, successor) < metrics.last_log_index {
+    if matched(&metrics, transferee) < metrics.last_log_index {
         return;
     }
-    tracing::warn!(successor = format!("{successor:016x}"), "low disk space on the leader: transferring leadership");
-    if let Err(why) = membership.transfer_leadership(own_id, raft, successor).await {
+    tracing::warn!(transferee = format!("{transferee:016x}"), "low disk space on the leader: transferring leadership");
+    if let Err(why) = membership.transfer_leadership(own_id, raft, transferee).await {
         tracing::warn!(%why, "could not transfer leadership");
     }
 }

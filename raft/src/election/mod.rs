@@ -7,7 +7,7 @@
 //!    doesn't lead, or if no answer or no heartbeat arrives in time. A leader without a quorum is leaderless too.
 //! 2. A leaderless voter probes all voters. It is a *candidate* if a quorum is leaderless, and no log
 //!    in that quorum is longer than its own. Unlike a candidate in Raft, it has not raised its term yet.
-//! 3. Each leaderless voter names the candidate with the longest log as its *successor*. A candidate that a quorum
+//! 3. Each leaderless voter names the candidate with the longest log as its *nominee*. A candidate that a quorum
 //!    names starts an election, in which leaderless voters ignore the old leader's lease.
 //!
 //! Early elections preserve liveness. A node starts at most two until it knows a leader again. The winner has working

@@ -1,4 +1,4 @@
-//! The call with which voters watch their leader and agree on a successor.
+//! The call with which voters watch their leader and agree on the next leader.
 
 use crate::runtime::micros;
 use prefixd_proto::node as wire;
@@ -29,7 +29,7 @@ pub(crate) struct ProbeAnswer {
     /// The node could win an election.
     pub(crate) is_candidate: bool,
     /// The candidate that the node supports.
-    pub(crate) successor: Option<u64>,
+    pub(crate) nominee: Option<u64>,
     pub(crate) last_log_pos: Option<LogPos>,
     /// The [worst](DiskLatency::worst) latency of the node's log writes.
     pub(crate) write_time: Duration,
@@ -50,7 +50,7 @@ impl ProbeAnswer {
             is_leader: self.is_leader,
             is_leaderless: self.is_leaderless,
             is_candidate: self.is_candidate,
-            successor: self.successor,
+            successor: self.nominee,
             last: self.last_log_pos.map(|last| wire::LogPos { term: last.term, index: last.index }),
             write_time_us: micros(self.write_time),
             progress: None,
@@ -62,7 +62,7 @@ impl ProbeAnswer {
             is_leader: response.is_leader,
             is_leaderless: response.is_leaderless,
             is_candidate: response.is_candidate,
-            successor: response.successor,
+            nominee: response.successor,
             last_log_pos: response.last.map(|last| LogPos { term: last.term, index: last.index }),
             write_time: Duration::from_micros(response.write_time_us),
         }

@@ -2,7 +2,7 @@
 //! [`Rules::step`], carries out the returned [`Plan`], and passes the result of each probe to [`Rules::record_probe`].
 //!
 //! A voter that has lost its leader is *leaderless*. It is a *candidate* if it could win an election, and it names the
-//! best candidate as its *successor*. A candidate that a quorum names starts an *early election*: one that doesn't wait
+//! best candidate as its *nominee*. A candidate that a quorum names starts an *early election*: one that doesn't wait
 //! for openraft's election timer. A node *stands* when it starts an election of either kind.
 //!
 //! The timers of this module stop while this node's own process or disk is stalled, so that the node doesn't blame the
@@ -10,7 +10,7 @@
 
 use crate::config::Timing;
 use crate::election::probe::{DiskLatency, ProbeAnswer, ProbeResult};
-use crate::member::{choose_successor, quorum};
+use crate::member::{choose_next_leader, quorum};
 use prefixd_storage::{LogPos, Vote};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -89,7 +89,7 @@ impl Observation {
     }
 
     fn is_named_by_quorum(&self, answers: &Answers) -> bool {
-        self.forms_quorum_with(answers, |peer| peer.successor == Some(self.id))
+        self.forms_quorum_with(answers, |peer| peer.nominee == Some(self.id))
     }
 }
 
@@ -99,7 +99,7 @@ pub(crate) struct Leaderless {
     /// Only used in the warning for operators.
     pub(crate) reason: &'static str,
     pub(crate) is_candidate: bool,
-    pub(crate) successor: Option<u64>,
+    pub(crate) nominee: Option<u64>,
 }
 
 /// The event that causes a step.
@@ -358,7 +358,7 @@ impl Rules {
     fn unexplained_silence(&self, own: &Observation) -> Duration {
         let mut write_time = own.disk.usual;
         for TimedAnswer { answer, .. } in self.peers.values().filter_map(|peer| peer.last_answer) {
-            if answer.is_leader || answer.successor == Some(own.id) {
+            if answer.is_leader || answer.nominee == Some(own.id) {
                 write_time = write_time.max(answer.write_time);
             }
         }
@@ -388,7 +388,7 @@ impl Rules {
         (unexplained_silence >= self.timing.election_min).then_some("the leader sends no heartbeats")
     }
 
-    /// Probes all voters, names a successor, and plans an election if a quorum names this node.
+    /// Probes all voters, names a nominee, and plans an election if a quorum names this node.
     fn seek_leader(&mut self, own: &Observation, reason: &'static str, now: Instant, plan: &mut Plan) {
         // A node that is cut off for long must not flood its network and its name server.
         let backoff = self.timers.leaderless_for / PROBE_BACKOFF_DIVISOR;
@@ -405,9 +405,9 @@ impl Rules {
         let other_candidates = answers.iter().filter(|(_, answer)| answer.is_candidate);
         let other_log_ends = other_candidates.map(|(id, answer)| (*id, answer.last_log_pos));
         let own_log_end = is_candidate.then_some((own.id, own.last_log_pos));
-        let successor = choose_successor(other_log_ends.chain(own_log_end));
-        plan.leaderless = Some(Leaderless { reason, is_candidate, successor });
-        if successor == Some(own.id) && own.is_named_by_quorum(&answers) {
+        let nominee = choose_next_leader(other_log_ends.chain(own_log_end));
+        plan.leaderless = Some(Leaderless { reason, is_candidate, nominee });
+        if nominee == Some(own.id) && own.is_named_by_quorum(&answers) {
             plan.action = Some(Action::Elect);
         }
     }
@@ -429,7 +429,7 @@ impl Rules {
         }
         self.timers.transfer_started_at = Some(now);
         let log_ends = faster_voters.iter().map(|(id, answer)| (*id, answer.last_log_pos));
-        plan.action = choose_successor(log_ends).map(Action::TransferTo);
+        plan.action = choose_next_leader(log_ends).map(Action::TransferTo);
     }
 }
 

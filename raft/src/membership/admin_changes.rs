@@ -38,7 +38,7 @@ pub(crate) enum ChangeRequest {
         member: String,
         addr: String,
     },
-    /// `None` lets the leader choose its successor.
+    /// `None` lets the leader choose the next leader.
     TransferLeader(Option<String>),
 }
 
@@ -119,10 +119,10 @@ impl MembershipState {
         match decision.map_err(ChangeError::Refused)? {
             Decision::Unchanged { message } => Ok(ChangeDone { message, changed: false }),
             Decision::Busy => Err(ChangeError::OtherChangeInProgress),
-            Decision::TransferLeader(successor) => {
+            Decision::TransferLeader(transferee) => {
                 let new_leader =
-                    self.transfer_leadership(me.node_id, &raft, successor).await.map_err(UnknownOutcome::Transfer)?;
-                result_after_transfer(request, &members, successor, new_leader)
+                    self.transfer_leadership(me.node_id, &raft, transferee).await.map_err(UnknownOutcome::Transfer)?;
+                result_after_transfer(request, &members, transferee, new_leader)
             }
             // A new leader may have decided on outdated state, such as a lower feature level.
             Decision::Commit(_) if is_newly_elected(&metrics) => Err(ChangeError::NewlyElected),
@@ -238,17 +238,17 @@ fn decide_with_answering(
     decide_change(&LeaderView { reachable: &reachable, ..*view }, change).map_err(Status::from)
 }
 
-/// Returns the result of `request` after a transfer to `successor` has ended with the election of `new_leader`.
+/// Returns the result of `request` after a transfer to `transferee` has ended with the election of `new_leader`.
 fn result_after_transfer(
     request: &ChangeRequest,
     members: &[Member],
-    successor: u64,
+    transferee: u64,
     new_leader: u64,
 ) -> Result<ChangeDone, ChangeError> {
     let elected = describe_member(members, new_leader);
     match request {
-        ChangeRequest::TransferLeader(Some(_)) if new_leader != successor => {
-            Err(UnknownOutcome::OtherLeader { requested: describe_member(members, successor), elected }.into())
+        ChangeRequest::TransferLeader(Some(_)) if new_leader != transferee => {
+            Err(UnknownOutcome::OtherLeader { requested: describe_member(members, transferee), elected }.into())
         }
         ChangeRequest::TransferLeader(_) => Ok(ChangeDone { message: format!("{elected} leads now"), changed: true }),
         // The request is to remove this node, which the new leader must do.

@@ -89,7 +89,7 @@ pub(crate) enum Refusal<'a> {
     #[error(
         "no other voter answers and is sufficiently caught up to lead; `prefixd ctl member list` shows each voter's lag"
     )]
-    NoSuccessor,
+    NoTransferee,
     #[error("{name} does not answer the leader at present; start it, or check its disk or its address in --peers")]
     Unreachable { name: &'a str },
     #[error("the disk of {name} is low on space; free disk space, and run this again")]

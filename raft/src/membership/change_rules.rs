@@ -3,7 +3,7 @@
 //! No decision may leave the cluster without a voter, or without a quorum of reachable voters. A member is a disk,
 //! and two members have the same name only while a new disk replaces a lost one.
 
-use crate::member::{MISSING_NODE_ID, Member, choose_successor, quorum};
+use crate::member::{MISSING_NODE_ID, Member, choose_next_leader, quorum};
 use crate::membership::change_refusal::Refusal;
 use crate::membership::peers::{AskError, PeerAnswer, PeerState};
 use crate::membership::promise::is_valid_name;
@@ -129,7 +129,7 @@ impl<'a> LeaderView<'a> {
             ResolvedChange::UpdateAddress { member, addr, found } => {
                 self.decide_address_update(self.find(member)?, addr, found)
             }
-            ResolvedChange::TransferLeader(None) => self.decide_transfer_to_successor(),
+            ResolvedChange::TransferLeader(None) => self.decide_transfer_to_best_voter(),
             ResolvedChange::TransferLeader(Some(member)) => self.decide_transfer_to(self.find(member)?),
         }
     }
@@ -219,8 +219,8 @@ impl<'a> LeaderView<'a> {
             return Err(Refusal::QuorumLoss { name, voters_left: remaining.len(), unreachable });
         }
         if member.node_id == self.leader {
-            // The leader doesn't remove itself: the request goes to its successor.
-            return self.decide_transfer_to_successor();
+            // The leader doesn't remove itself: the request goes to the new leader.
+            return self.decide_transfer_to_best_voter();
         }
         Ok(Decision::Commit(Change::RemoveVoter(member.node_id)))
     }
@@ -275,21 +275,21 @@ impl<'a> LeaderView<'a> {
         Ok(Decision::TransferLeader(member.node_id))
     }
 
-    fn decide_transfer_to_successor(&self) -> Result<Decision, Refusal<'a>> {
-        match self.successor(&[]) {
-            Some(successor) => Ok(Decision::TransferLeader(successor)),
+    fn decide_transfer_to_best_voter(&self) -> Result<Decision, Refusal<'a>> {
+        match self.transferee(&[]) {
+            Some(transferee) => Ok(Decision::TransferLeader(transferee)),
             None if self.voters().count() == 1 => Err(Refusal::NoOtherVoter),
-            None => Err(Refusal::NoSuccessor),
+            None => Err(Refusal::NoTransferee),
         }
     }
 
     /// Returns the eligible voter with the longest log, other than the leader and the `excluded` ids.
-    pub fn successor(&self, excluded: &[u64]) -> Option<u64> {
+    pub fn transferee(&self, excluded: &[u64]) -> Option<u64> {
         let eligible = self
             .voters()
             .filter(|voter| voter.node_id != self.leader && !excluded.contains(&voter.node_id))
             .filter(|voter| self.check_eligible(voter).is_ok());
-        choose_successor(eligible.map(|voter| (voter.node_id, self.matched.get(&voter.node_id))))
+        choose_next_leader(eligible.map(|voter| (voter.node_id, self.matched.get(&voter.node_id))))
     }
 
     /// Checks that a member can become a voter or the leader: it is reachable, has disk space, and has caught up.

@@ -1,5 +1,5 @@
 //! Runs the [rules](crate::election::rules) of elections on a node, and answers probes and requests for votes.
-//! [`crate::election`] defines *probe*, *leaderless*, *candidate* and *successor*.
+//! [`crate::election`] defines *probe*, *leaderless*, *candidate* and *nominee*.
 
 use crate::config::Peer;
 use crate::consensus::instance::{Raft, RunningRaft};
@@ -40,7 +40,7 @@ pub(super) fn answer_probe(node: &Inner, raft: &Raft) -> ProbeAnswer {
         is_leader: own.is_leader(),
         is_leaderless: leaderless.is_some(),
         is_candidate: leaderless.is_some_and(|leaderless| leaderless.is_candidate),
-        successor: leaderless.and_then(|leaderless| leaderless.successor),
+        nominee: leaderless.and_then(|leaderless| leaderless.nominee),
         last_log_pos: own.last_log_pos,
         write_time: own.disk.worst(),
     }
@@ -153,7 +153,7 @@ async fn act(raft: &Raft, own: &Observation, action: Action) -> Result<(), Fatal
     match action {
         Action::Elect => elect(raft, own).await,
         Action::TransferTo(id) => {
-            tracing::warn!(successor = format!("{id:016x}"), "the leader's disk is stalled: transferring leadership");
+            tracing::warn!(transferee = format!("{id:016x}"), "the leader's disk is stalled: transferring leadership");
             raft.trigger().transfer_leader(id).await
         }
     }

@@ -131,10 +131,10 @@ async fn random_fault() {
             }
         }
         _ => {
-            let (Some(leader), Some(successor)) = (process::leader(), host.node_id()) else { return };
+            let (Some(leader), Some(transferee)) = (process::leader(), host.node_id()) else { return };
             count("leader transfer", leader.host.number, (host.number, 0));
             // The process reports a Raft instance that has ended.
-            _ = leader.raft().unwrap().trigger().transfer_leader(successor).await;
+            _ = leader.raft().unwrap().trigger().transfer_leader(transferee).await;
         }
     }
 }

@@ -77,7 +77,7 @@ fn removes_members() {
         ("a1", &[1], &[], "a", "a is the last voter"),
         ("a1 d4?", &[1, 4], &[], "a", "a is the last voter"),
         ("a1 d4?", &[1], &[], "d", "RemoveLearner(4)"),
-        // The leader first transfers leadership, which needs a successor.
+        // The leader first transfers leadership, which needs a transferee.
         ("a1 b2 c3", &[1, 2, 3], &[3], "a", "TransferLeader(2)"),
         ("a1 b2 c3", &[1, 2, 3], &[2, 3], "a", "no other voter answers and is sufficiently caught up"),
         ("a1 b2 c3 c9?", &[1, 2, 9], &[], "c", "the name of 2 disks (0000000000000003, 0000000000000009)"),
@@ -345,7 +345,7 @@ fn a_member_with_a_low_disk_becomes_neither_a_voter_nor_the_leader() {
         max_lag: MAX_LAG,
         feature_level: 2,
     };
-    assert_eq!(view.successor(&[]), None);
+    assert_eq!(view.transferee(&[]), None);
     for change in [ResolvedChange::TransferLeader(Some("b".into())), ResolvedChange::Promote("c".into())] {
         assert!(matches!(decide_change(&view, &change), Err(Refusal::LowOnSpace { .. })), "{change:?}");
     }

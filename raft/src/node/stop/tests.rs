@@ -5,10 +5,10 @@ use crate::test_nodes::{PATIENCE, three};
 use prefixd_index::command::Command;
 use std::time::{Duration, Instant};
 
-/// A leader that has named a successor proposes nothing more in its term. If the successor is down, an election must find
-/// another leader.
+/// A leader that has begun a transfer proposes nothing more in its term. If the transferee is down, an election must
+/// find another leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_resume_when_the_named_successor_is_down() {
+async fn writes_resume_when_the_transferee_is_down() {
     let nodes = three(Timing::default()).await;
     let began = Instant::now();
     let leader = loop {
@@ -18,10 +18,10 @@ async fn writes_resume_when_the_named_successor_is_down() {
         assert!(began.elapsed() < PATIENCE, "no leader");
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
-    let (successor, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let (transferee, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let RunningRaft { me, raft } = nodes[leader].0.inner.context.running_raft().unwrap();
-    let stopped = nodes[successor].0.inner.context.raft_identity().unwrap();
-    nodes[successor].0.stop().await;
+    let stopped = nodes[transferee].0.inner.context.raft_identity().unwrap();
+    nodes[transferee].0.stop().await;
     let result = nodes[leader].0.inner.membership.transfer_leadership(me.node_id, &raft, stopped.node_id).await;
     assert!(result.is_err(), "a stopped node took over: {result:?}");
     let began = Instant::now();

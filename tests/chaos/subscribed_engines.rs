@@ -85,7 +85,7 @@ async fn wait_subscribed(cluster: &Cluster, engines: &[Engine]) -> Vec<usize> {
     cluster.wait("one subscriber for each engine, and all blocks in the index", attempt).await
 }
 
-/// Waits until the subscriber and its successor have the blocks of each engine on their disks.
+/// Waits until the current and the next subscriber have the blocks of each engine on their disks.
 async fn wait_copies(cluster: &Cluster) {
     let files = |node: &Node| {
         let folders = std::fs::read_dir(node.data_dir.join("engines")).into_iter().flatten().flatten();

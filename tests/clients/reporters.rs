@@ -80,15 +80,15 @@ pub async fn lookups_omit_evicted_blocks_and_closed_engines(languages: &[Languag
 
 pub async fn a_replaced_reporter_stops(languages: &[Language]) {
     let (cluster, mut drivers) = start_one_node(languages, &[]).await;
-    let mut successors = Driver::start_all(languages, &servers(&cluster), BLOCK_TOKENS).await;
-    for (driver, successor) in drivers.iter_mut().zip(&mut successors) {
+    let mut replacements = Driver::start_all(languages, &servers(&cluster), BLOCK_TOKENS).await;
+    for (driver, replacement) in drivers.iter_mut().zip(&mut replacements) {
         driver.report(&prompt(1, BLOCKS)).await;
-        successor.report(&prompt(2, BLOCKS)).await;
+        replacement.report(&prompt(2, BLOCKS)).await;
         let answer = driver.call(json!({"op": "report", "replica": "r1", "tokens": prompt(1, BLOCKS)})).await;
         let error = answer["error"].as_str().unwrap_or_default();
         assert!(error.contains("another process has registered"), "the {} client: {answer}", driver.client);
         driver.run(json!({"op": "close", "replica": "r1"})).await;
-        wait_found(successor, &prompt(2, BLOCKS)).await;
-        expect_missing(successor, &prompt(1, BLOCKS)).await;
+        wait_found(replacement, &prompt(2, BLOCKS)).await;
+        expect_missing(replacement, &prompt(1, BLOCKS)).await;
     }
 }

@@ -45,7 +45,7 @@ pub trait Cluster: Send + Sync {
     fn replaced<'a>(&'a self, identity: &'a Identity) -> BoxFuture<'a, ()>;
 
     /// True if another subscriber takes over when this one stops. The replica is then not reported as leaving.
-    fn has_successor(&self) -> bool;
+    fn has_next_subscriber(&self) -> bool;
 
     /// The engine's latest metrics, if this process already polls them.
     fn load_reading(&self) -> Option<LoadReading> {

@@ -137,7 +137,7 @@ pub async fn run(
     if let Some(file) = file {
         file.close(&delivery.reporter).await;
     }
-    if !delivery.cluster.has_successor() {
+    if !delivery.cluster.has_next_subscriber() {
         leave(&*delivery.cluster, delivery.reporter, delivery.call).await;
     }
 }

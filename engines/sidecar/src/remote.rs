@@ -111,7 +111,7 @@ impl Cluster for RemoteCluster {
         })
     }
 
-    fn has_successor(&self) -> bool {
+    fn has_next_subscriber(&self) -> bool {
         false
     }
 }

@@ -175,7 +175,7 @@ fn insert_sorted(list: &mut Vec<Arc<Replica>>, replica: &Arc<Replica>) {
 /// Removes a replica from a list that is sorted by name, if the list contains it.
 fn remove_sorted(list: &mut Vec<Arc<Replica>>, replica: &Arc<Replica>) {
     let first = list.partition_point(|other| other.name < replica.name);
-    // A cleared replica and its successor have the same name.
+    // A cleared replica and its replacement have the same name.
     let mut same_name = list[first..].iter().take_while(|other| other.name == replica.name);
     if let Some(offset) = same_name.position(|other| Arc::ptr_eq(other, replica)) {
         list.remove(first + offset);

@@ -39,8 +39,10 @@ pub(crate) fn detect_replacement(cluster_id: u128, members: &[Member], views: &[
 /// True if `views` show a leader with a quorum in `cluster_id`, or in the latest cluster that replaces it. Without a
 /// `cluster_id`, any cluster counts.
 fn has_quorum(cluster_id: Option<u128>, views: &[PeerView]) -> bool {
-    let is_successor = |id: &u128| cluster_id.is_none_or(|own| *id == own || replaces(*id, own));
-    let Some(latest) = views.iter().filter_map(|view| view.cluster_id).filter(is_successor).max() else { return false };
+    let is_own_or_later = |id: &u128| cluster_id.is_none_or(|own| *id == own || replaces(*id, own));
+    let Some(latest) = views.iter().filter_map(|view| view.cluster_id).filter(is_own_or_later).max() else {
+        return false;
+    };
     let peers: Vec<&PeerView> = views.iter().filter(|view| view.cluster_id == Some(latest)).collect();
     for leader in peers.iter().filter(|peer| peer.is_leader()) {
         let voters: Vec<u64> = leader.members.iter().filter(|member| member.voter).map(|voter| voter.node_id).collect();

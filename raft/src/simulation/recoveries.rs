@@ -42,8 +42,8 @@ pub(super) async fn recover_data_dir(process: &Process, lost_voters: &[String]) 
         Ok(recovered) => recovered,
         Err(error) => return trace(&error.to_string(), process.host.number, (0, 0)),
     };
-    let successor = process.checker().borrow().recovered(process.host.node_id().unwrap(), tail, recovered.index);
-    checker::of_cluster(recovered.cluster_id).replace(successor);
+    let new_checker = process.checker().borrow().recovered(process.host.node_id().unwrap(), tail, recovered.index);
+    checker::of_cluster(recovered.cluster_id).replace(new_checker);
 
     // A recovery writes a snapshot, then the identity, and then the log. Old files undo its last steps.
     let undone_files: &[&str] = match random_in(0..8) {

@@ -25,10 +25,10 @@ const MAX_KNOWN_MODELS: usize = 4_096;
 const MISSED_LIMIT: Duration = Duration::from_secs(60);
 /// Time for which an unlisted name is considered accepted.
 const ACCEPTED_LIMIT: Duration = Duration::from_secs(900);
-/// A model can be the successor of another only if it first appeared at least this much later. A starting node finds
+/// A model can replace another only if it first appeared at least this much later. A starting node finds
 /// the models of all running engines within this time.
-const MIN_SUCCESSOR_DELAY: Duration = Duration::from_secs(2);
-/// Maximum time for which a model and its successor are both served during a rolling update.
+const MIN_REPLACEMENT_DELAY: Duration = Duration::from_secs(2);
+/// Maximum time for which a model and its replacement are both served during a rolling update.
 const MAX_ROLLOUT: Duration = Duration::from_secs(900);
 
 /// The period in which engines have served a base model.
@@ -42,8 +42,8 @@ struct Served {
 
 impl Served {
     /// True if this model was introduced when another model was about to leave, or afterwards.
-    fn succeeds(&self, former: &Self) -> bool {
-        self.first_at >= former.first_at + MIN_SUCCESSOR_DELAY && former.last_at < self.first_at + MAX_ROLLOUT
+    fn replaces(&self, former: &Self) -> bool {
+        self.first_at >= former.first_at + MIN_REPLACEMENT_DELAY && former.last_at < self.first_at + MAX_ROLLOUT
     }
 }
 
@@ -93,11 +93,11 @@ impl Models {
     }
 
     /// True if an engine has taken the place of the engines of a former base model: it was the last of them, or its
-    /// model is a successor. An engine whose models are unknown has taken no place.
+    /// model replaces the former model. An engine whose models are unknown has taken no place.
     pub(crate) fn has_taken_over(&self, engine: &Engine, former_model: &str) -> bool {
         let Some(former) = self.served.get(former_model) else { return false };
         let Some(model) = engine.base_model() else { return false };
-        former.last_engine == engine.id || self.served.get(&model).is_some_and(|current| current.succeeds(&former))
+        former.last_engine == engine.id || self.served.get(&model).is_some_and(|current| current.replaces(&former))
     }
 
     /// Records that a request has found no working engine.
@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_model_that_has_long_been_served_beside_another_is_no_successor() {
+    fn a_model_that_has_long_been_served_beside_another_does_not_replace_it() {
         let start = Instant::now();
         let served = |first: u64, last: u64| Served {
             first_at: start + Duration::from_secs(first),
@@ -154,7 +154,7 @@ mod tests {
             (served(0, 5_000), 100, false),
             (served(0, 60), 1, false),
         ] {
-            assert_eq!(served(first, 6_000).succeeds(&former), expected, "{first}");
+            assert_eq!(served(first, 6_000).replaces(&former), expected, "{first}");
         }
     }
 }

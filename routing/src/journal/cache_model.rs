@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 /// Periods for each capacity of tokens, and the number of capacities that are kept.
 const PERIODS_PER_CAPACITY: u64 = 32;
 const KEPT_CAPACITIES: u64 = 4;
-/// Maximum number of periods. Above the limit, the smallest period is merged into its predecessor.
+/// Maximum number of periods. Above the limit, the smallest period is merged into the previous period.
 const MAX_PERIODS: usize = 192;
 
 /// The tokens that a replica has used, the least recently used first.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 const ENTRY_BYTES: usize = 128;
 /// Size below which a prompt isn't worth remembering.
 const MIN_PROMPT_BYTES: u32 = 1 << 10;
-/// Size below which a message is only recognized together with its predecessor, since short messages recur in many
+/// Size below which a message is only recognized together with the previous message, since short messages recur in many
 /// conversations.
 const MIN_UNIQUE_BYTES: u32 = 128;
 /// Maximum number of messages at the end of a prompt among which its previous turn is looked for.

@@ -1,5 +1,5 @@
 //! On the leader, applies the CachePolicy and CacheTenant resources, and writes their status and the CacheIndex status.
-//! A new leader relists the resources, so that it never applies an older state than its predecessor.
+//! A new leader relists the resources, so that it never applies an older state than the previous leader did.
 
 use crate::http::internal::snapshot::{self, Document};
 use crate::kubernetes::resources::{self, ObjectOutcome, Outcome, Outcomes};

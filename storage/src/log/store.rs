@@ -2,9 +2,9 @@
 //! [stream](super::slots), and syncs it.
 //!
 //! The log is the chain of frames that begins at the *head*, the oldest frame that is still needed. Each frame names the
-//! checksum of its predecessor, so the remains of a torn or an old frame never continue the chain. The log ends before
-//! the first frame that isn't intact. Only the [commit witness](super::commit_witness) tells whether that frame was
-//! durable.
+//! checksum of the previous frame, so the remains of a torn or an old frame never continue the chain. The log ends
+//! before the first frame that isn't intact. Only the [commit witness](super::commit_witness) tells whether that frame
+//! was durable.
 //!
 //! A truncation or a purge removes no bytes. The state row of the last frame says which records exist.
 

@@ -151,7 +151,7 @@ def route_problems(package, prefixd, folder, classification):
     for pattern in sorted(used - classification["absent"].keys()):
         if not any(matches(pattern, path) for _, path in routes):
             remedy = (
-                f"Find its successor, and update {prefixd.dialect_file} and {prefixd.paths_file}. If older releases "
+                f"Find its new name, and update {prefixd.dialect_file} and {prefixd.paths_file}. If older releases "
                 f"need the path, add it to [routes.absent] in {prefixd.kind}.toml."
             )
             yield Problem(f"The engine no longer has the route {pattern}.", remedy)
@@ -172,7 +172,7 @@ def page_problems(package, prefixd, pages):
             continue
         for field in sorted(fields - package.names(pages[struct])):
             change = f"The field {field} of the Rust struct {struct} is no longer in {' or '.join(pages[struct])}."
-            yield Problem(change, f"Read its successor in the struct too. If it has only moved, update {section}.")
+            yield Problem(change, f"Read its new name in the struct too. If it has only moved, update {section}.")
 
 
 def metric_problems(package, prefixd, folder, classification):
@@ -184,7 +184,7 @@ def metric_problems(package, prefixd, folder, classification):
     missing = {name for name in readings if name not in declared}
     missing |= {start for start in prefixd.metric_prefixes() if not any(name.startswith(start) for name in declared)}
     for name in sorted(missing - classification.get("absent", {}).keys()):
-        remedy = f"Read its successor in {prefixd.dialect_file} too, and list the old name as `absent` in {section}."
+        remedy = f"Read its new name in {prefixd.dialect_file} too, and list the old name as `absent` in {section}."
         yield Problem(f"The engine no longer declares the metric {name}, or its type has changed.", remedy)
 
     remedy = f"Read the new label in {prefixd.dialect_file} too. If it has moved, update `label_files` in {section}."

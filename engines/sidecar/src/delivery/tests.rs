@@ -37,7 +37,7 @@ impl Cluster for SlowCluster {
         std::future::pending().boxed()
     }
 
-    fn has_successor(&self) -> bool {
+    fn has_next_subscriber(&self) -> bool {
         false
     }
 }
@@ -108,7 +108,7 @@ impl Cluster for QuickCluster {
         std::future::pending().boxed()
     }
 
-    fn has_successor(&self) -> bool {
+    fn has_next_subscriber(&self) -> bool {
         false
     }
 }

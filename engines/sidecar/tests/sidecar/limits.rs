@@ -52,7 +52,7 @@ impl Cluster for Silent {
         Box::pin(async move {})
     }
 
-    fn has_successor(&self) -> bool {
+    fn has_next_subscriber(&self) -> bool {
         true
     }
 }

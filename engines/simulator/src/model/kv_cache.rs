@@ -1,7 +1,7 @@
 //! KV cache of a simulated engine: blocks that running requests use, and blocks that are kept for later prompts.
 //!
 //! Blocks that no running request uses are evicted, the least recently used first. Whoever uses a block also uses those before it,
-//! so that a block is always evicted before its predecessor.
+//! so that a block is always evicted before its parent.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};

@@ -65,14 +65,14 @@ fn plans_the_steps_of_a_join() {
     let add = |replace: &[u64]| Commit(AddLearner { replace: replace.into() });
     let swap = |remove: &[u64], add| Commit(Promote { remove: remove.into(), add });
     let cases = [
-        // A disk was lost: its successor is added as a learner, catches up, and becomes a voter in its place.
+        // A disk was lost: its replacement is added as a learner, catches up, and becomes a voter in its place.
         ("a1 b2 c3", "c9", &[1, 2][..], None, add(&[])),
         ("a1 b2 c3 c9?", "c9", &[1, 2, 9], None, WaitCatchUp),
         ("a1 b2 c3 c9?", "c9", &[1, 2, 9], Some(989), WaitCatchUp),
         ("a1 b2 c3 c9?", "c9", &[1, 2, 9], Some(990), swap(&[3], 9)),
         ("a1 b2 c3 c9?", "c9", &[1, 2, 9], Some(2_000), swap(&[3], 9)),
         ("a1 b2 c9", "c9", &[1, 2, 9], Some(1_000), AlreadyVoter),
-        // The successor was lost as well: that learner is removed first, or with the change.
+        // The replacement was lost as well: that learner is removed first, or with the change.
         ("a1 b2 c3 c9?", "c10", &[1, 2], None, add(&[9])),
         ("a1 b2 c3 c9? c10?", "c10", &[1, 2, 10], Some(1_000), swap(&[3, 9], 10)),
         ("a1 b2 c9?", "c10", &[1, 2], None, add(&[9])),

@@ -1,8 +1,8 @@
 //! Subscribes to the events of the engines in `--engines`, using the sidecar crate. Each engine without a sidecar has
 //! one subscriber node (`failover`).
 //!
-//! That node saves the engine's blocks in its data directory, and the node that would succeed it copies the files
-//! (`peer_calls`). A successor continues from its copy, with the events that the engine repeats.
+//! That node saves the engine's blocks in its data directory, and the node that would subscribe next copies the files
+//! (`peer_calls`). The next subscriber continues from its copy, with the events that the engine repeats.
 
 mod failover;
 mod peer_calls;
@@ -37,7 +37,7 @@ const BLOCKS_PERCENT: u64 = 25;
 const TICK: Duration = Duration::from_millis(500);
 /// Time between two reports of an engine's changes. The router knows what it has sent in the meantime.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
-/// How often a successor asks for newer blocks.
+/// How often the next subscriber asks for newer blocks.
 const COPY_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the blocks of engines that are long gone are removed.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -72,10 +72,11 @@ impl Listed {
         Self { failover: Failover::new(now), subscriber: None, task: None, copied_at: now }
     }
 
-    /// Ends the subscription. Without a successor, the cluster is notified that this node's registration has ended.
-    fn stop(&mut self, has_successor: bool) {
+    /// Ends the subscription. Unless another subscriber takes over, the cluster is notified that this node's
+    /// registration has ended.
+    fn stop(&mut self, has_next_subscriber: bool) {
         if let Some(Subscriber { reports, stop, .. }) = self.subscriber.take() {
-            if has_successor {
+            if has_next_subscriber {
                 reports.hand_over();
             }
             stop.cancel();

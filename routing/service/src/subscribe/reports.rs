@@ -23,12 +23,18 @@ pub(super) struct OwnReports {
     router: Arc<Router>,
     engine: Arc<Engine>,
     stage: Mutex<Stage>,
-    has_successor: AtomicBool,
+    has_next_subscriber: AtomicBool,
 }
 
 impl OwnReports {
     pub(super) fn new(reporting: Arc<EngineReporting>, router: Arc<Router>, engine: Arc<Engine>) -> Self {
-        Self { reporting, router, engine, stage: Mutex::new(Stage::Starting), has_successor: AtomicBool::new(false) }
+        Self {
+            reporting,
+            router,
+            engine,
+            stage: Mutex::new(Stage::Starting),
+            has_next_subscriber: AtomicBool::new(false),
+        }
     }
 
     pub(super) fn stage(&self) -> Stage {
@@ -37,7 +43,7 @@ impl OwnReports {
 
     /// Says that the engine stays registered when its reports stop.
     pub(super) fn hand_over(&self) {
-        self.has_successor.store(true, Ordering::Relaxed);
+        self.has_next_subscriber.store(true, Ordering::Relaxed);
     }
 }
 
@@ -86,8 +92,8 @@ impl Cluster for OwnReports {
         })
     }
 
-    fn has_successor(&self) -> bool {
-        self.has_successor.load(Ordering::Relaxed)
+    fn has_next_subscriber(&self) -> bool {
+        self.has_next_subscriber.load(Ordering::Relaxed)
     }
 
     fn load_reading(&self) -> Option<LoadReading> {

@@ -33,7 +33,7 @@ fn open_with(change: fn(&mut Frame)) -> Result<usize, OpenError> {
 }
 
 #[test]
-fn only_the_successor_of_the_last_frame_continues_the_log() {
+fn only_a_frame_that_follows_the_last_frame_continues_the_log() {
     assert_eq!(open_with(|_| {}).unwrap(), 2);
     assert_eq!(open_with(|frame| frame.previous_checksum ^= 1).unwrap(), 0);
     assert_eq!(open_with(|frame| frame.row.seq = 2).unwrap(), 0);

@@ -17,9 +17,9 @@ pub(super) const DRAIN_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Identifies the connections that were accepted between the same two drains.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Generation(u64);
+pub(super) struct ConnectionGroup(u64);
 
-impl Generation {
+impl ConnectionGroup {
     fn next(self) -> Self {
         Self(self.0 + 1)
     }
@@ -28,25 +28,25 @@ impl Generation {
 /// The drains of the gRPC port.
 #[derive(Default)]
 pub(super) struct Drains {
-    /// The generation of new connections.
-    current: watch::Sender<Generation>,
-    /// The oldest generation that isn't marked as closing.
-    oldest_open: RwLock<Generation>,
+    /// The group of new connections.
+    current: watch::Sender<ConnectionGroup>,
+    /// The oldest group that isn't marked as closing.
+    oldest_open: RwLock<ConnectionGroup>,
     /// Token of the streams that have begun since the last drain.
     stream_end: Mutex<CancellationToken>,
 }
 
 impl Drains {
     /// Returns a receiver that is notified when the existing connections must be closed.
-    pub(super) fn subscribe(&self) -> watch::Receiver<Generation> {
+    pub(super) fn subscribe(&self) -> watch::Receiver<ConnectionGroup> {
         self.current.subscribe()
     }
 
-    /// Returns a guard that blocks [`Drains::mark_closing`]; `None` if this generation is already marked. A write
+    /// Returns a guard that blocks [`Drains::mark_closing`]; `None` if this group is already marked. A write
     /// that is queued under the guard therefore precedes the mark.
-    pub(super) fn hold_open(&self, generation: Generation) -> Option<RwLockReadGuard<'_, Generation>> {
+    pub(super) fn hold_open(&self, group: ConnectionGroup) -> Option<RwLockReadGuard<'_, ConnectionGroup>> {
         let oldest_open = self.oldest_open.read();
-        (generation >= *oldest_open).then_some(oldest_open)
+        (group >= *oldest_open).then_some(oldest_open)
     }
 
     /// Marks the existing connections as about to close. Their writes are no longer acknowledged early.
@@ -56,7 +56,7 @@ impl Drains {
 
     /// Sends GOAWAY on the existing connections. Their calls and streams continue.
     pub(super) fn close_connections(&self) {
-        self.current.send_modify(|generation| *generation = generation.next());
+        self.current.send_modify(|group| *group = group.next());
     }
 
     /// Returns a token that is cancelled when a stream that begins now must end.

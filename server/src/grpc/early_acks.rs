@@ -7,7 +7,7 @@
 
 use crate::grpc::GrpcContext;
 use crate::grpc::deadline::LookupTimer;
-use crate::grpc::drain::Generation;
+use crate::grpc::drain::ConnectionGroup;
 use prefixd_index::LookupScratch;
 use prefixd_index::delta::{Delta, EventKind};
 use prefixd_net::tls::remote_addr;
@@ -27,7 +27,7 @@ pub(super) enum AckMode {
     /// After the commit.
     Commit,
     /// Once its deltas are queued, if [`GrpcContext::try_submit_early`] accepts them.
-    Early { connection: SocketAddr, generation: Generation },
+    Early { connection: SocketAddr, group: ConnectionGroup },
 }
 
 impl AckMode {
@@ -44,8 +44,8 @@ impl AckMode {
         }
         // Without an address, later reads couldn't be matched to this write.
         let Some(connection) = remote_addr(request.extensions()) else { return Ok(Self::Commit) };
-        let generation = request.extensions().get::<Generation>().copied().unwrap_or_default();
-        Ok(Self::Early { connection, generation })
+        let group = request.extensions().get::<ConnectionGroup>().copied().unwrap_or_default();
+        Ok(Self::Early { connection, group })
     }
 }
 
@@ -56,7 +56,7 @@ impl GrpcContext {
     /// Queues deltas if they can be acknowledged early. Otherwise hands them back, like `try_send`, and the handler
     /// must submit them and wait for their commit.
     pub(super) fn try_submit_early(&self, deltas: Vec<Delta>, mode: AckMode) -> Result<(), Vec<Delta>> {
-        let AckMode::Early { connection, generation } = mode else { return Err(deltas) };
+        let AckMode::Early { connection, group } = mode else { return Err(deltas) };
         let may_be_early = match self.default_ack {
             // `--default-ack` concerns only reports. Removals are acknowledged early in both modes.
             DefaultAck::Commit => self.is_small_removal(&deltas),
@@ -67,7 +67,7 @@ impl GrpcContext {
         }
         let ack = {
             // The caller's next connection wouldn't wait for a write on a closing one.
-            let Some(_open) = self.drains.hold_open(generation) else { return Err(deltas) };
+            let Some(_open) = self.drains.hold_open(group) else { return Err(deltas) };
             self.node.submit_early(deltas)?
         };
         self.remember_ack(connection, ack);

@@ -10,7 +10,7 @@ use crate::grpc::budget::SlotGuard;
 use crate::grpc::call_record::CallRecord;
 use crate::grpc::caller::Caller;
 use crate::grpc::deadline::HeadersArrived;
-use crate::grpc::drain::Generation;
+use crate::grpc::drain::ConnectionGroup;
 use crate::grpc::method::Method;
 use crate::grpc::request_body::{CountedBody, read_ahead};
 use crate::grpc::response_body::ChargedBody;
@@ -39,7 +39,7 @@ pub(super) struct LoadShedding<S> {
     pub(super) inner: S,
     pub(super) context: Arc<GrpcContext>,
     /// Identifies the connections of this instance, which were accepted between the same two [drains](super::drain).
-    pub(super) generation: Generation,
+    pub(super) group: ConnectionGroup,
 }
 
 /// An admitted call and the resources that it holds.
@@ -126,7 +126,7 @@ where
             request = request.map(read_ahead);
         }
         if matches!(method, Method::ReportCacheState | Method::PublishEvent) {
-            request.extensions_mut().insert(self.generation);
+            request.extensions_mut().insert(self.group);
         }
         if request.headers().contains_key("grpc-timeout") {
             request.extensions_mut().insert(HeadersArrived(Instant::now()));

@@ -39,7 +39,7 @@ use crate::metrics::Metrics;
 use crate::metrics::samples::MetricSamples;
 use answers::SharedAnswers;
 use budget::CallBudget;
-use drain::{Drains, Generation};
+use drain::{ConnectionGroup, Drains};
 use early_acks::LatestAcks;
 use engine_reports::EngineReporting;
 use futures::{StreamExt, TryStreamExt};
@@ -239,15 +239,15 @@ async fn serve_runtime(
     mut incoming: Incoming,
     closing: CancellationToken,
 ) -> Result<(), ServeError> {
-    let mut generations = context.drains.subscribe();
+    let mut groups = context.drains.subscribe();
     let mut servers = JoinSet::new();
     loop {
         let (to_server, from_port) = mpsc::channel(1);
-        let generation = *generations.borrow_and_update();
+        let group = *groups.borrow_and_update();
         let connections = Incoming::new(from_port);
         servers.spawn(serve_connections(
             context.clone(),
-            generation,
+            group,
             anonymous_routes.clone(),
             connections,
             closing.clone(),
@@ -256,7 +256,7 @@ async fn serve_runtime(
             () = pass_connections(&mut incoming, &to_server) => break,
             () = to_server.closed() => break,
             // Dropping `to_server` makes the old server close its connections.
-            Ok(()) = generations.changed() => {}
+            Ok(()) = groups.changed() => {}
         }
         while let Some(ended) = servers.try_join_next() {
             ended??;
@@ -286,7 +286,7 @@ async fn pass_connections(incoming: &mut Incoming, server: &mpsc::Sender<io::Res
 /// Serves connections until `incoming` ends or `closing` is cancelled, and then closes them gracefully.
 async fn serve_connections(
     context: Arc<GrpcContext>,
-    generation: Generation,
+    group: ConnectionGroup,
     anonymous_routes: Routes,
     incoming: Incoming,
     closing: CancellationToken,
@@ -306,7 +306,7 @@ async fn serve_connections(
         .max_concurrent_streams(context.limits.max_calls_per_connection)
         // By default, 20 calls that time out before the node reads them would close the connection with all its calls.
         .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
-        .layer(layer_fn(move |inner| load_shedding::LoadShedding { inner, context: Arc::clone(&context), generation }))
+        .layer(layer_fn(move |inner| load_shedding::LoadShedding { inner, context: Arc::clone(&context), group }))
         .add_routes(anonymous_routes)
         .add_service(service)
         .add_service(engine_reports);

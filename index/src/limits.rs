@@ -26,8 +26,8 @@ pub const MAX_SESSIONS: usize = 65_536;
 /// Highest limit on the memory of the entries in bytes. The store addresses 16 GiB, and needs some of that to grow.
 pub const MAX_INDEX_BYTES: u64 = 12 << 30;
 
-/// Maximum number of spans that one lookup reads: 2 to 4 ms of CPU time. A span is the range of a chain that one
-/// replica holds; a chain of 16,384 blocks on 4,096 replicas has about 262,000.
+/// Maximum number of spans that one lookup reads: 2 to 4 ms of CPU time. A chain of 16,384 blocks on 4,096 replicas has
+/// about 262,000 spans.
 pub const MAX_SPANS_READ: usize = 1 << 20;
 
 /// Maximum number of blocks whose use one lookup records in an LFU tenant.

@@ -1,5 +1,6 @@
-//! Splits *crowded* slabs, which have too many spans (see [`crate::store`]). A change of one replica's entries may copy
-//! all spans of the slab, so without a limit its cost would grow with what other replicas hold.
+//! Splits *crowded* [slabs](crate::store::slab), which have too many [spans](crate::store::span). A change of one
+//! replica's entries may copy all spans of the slab, so without a limit its cost would grow with what other replicas
+//! hold.
 
 use crate::apply::Index;
 use crate::store::SlabEdit;

@@ -4,8 +4,7 @@
 //! at least one page. A reader that also applies the changes between the pages therefore ends with exactly the entries
 //! of the index. The order of the entries differs between nodes.
 //!
-//! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
-//! [`crate::store`].
+//! See also [slabs](crate::store::slab) and [spans](crate::store::span).
 
 use crate::apply::Index;
 use crate::catalog::names::{Partition, Replica};

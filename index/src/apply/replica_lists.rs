@@ -1,6 +1,6 @@
 //! Maintains the lists of replicas that lookups read:
 //!
-//! - the *slots* of a domain (tenant and model), through which spans (ranges of entries) refer to replicas;
+//! - the *slots* of a domain (tenant and model), through which [spans](crate::store::span) refer to replicas;
 //! - the *reporting* replicas of a domain, which have stats;
 //! - the *serving* replicas of a scope (domain and hash scheme), which have entries and aren't hidden.
 //!

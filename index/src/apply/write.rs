@@ -1,8 +1,9 @@
 //! Writes and removes entries, and updates counts, eviction orders and names accordingly. The `evict` module
 //! decides which entries to remove.
 //!
-//! A *slab* stores adjacent hashes of one partition, see [`crate::store`]. In a full index, evictions are *deferred* to
-//! the end of the log entry.
+//! In a full index, evictions are *deferred* to the end of the log entry.
+//!
+//! See also [slabs](crate::store::slab).
 
 use crate::applied::Applied;
 use crate::apply::Index;

@@ -1,9 +1,9 @@
 //! Groups entries into pages. Consecutive entries that only differ in their hash and a constant step of the token
-//! count are stored as one run. The blocks of a chain lie side by side in the store, so most runs are long.
+//! count are stored as one run. The blocks of a chain lie side by side in a [slab](crate::store::slab), so most runs
+//! are long.
 //!
-//! A *slab* stores adjacent hashes, and a *span* is a range of them that one replica holds. The store refers to
-//! replicas and partitions by *number*, and to the replica of a span by its *slot* in the *domain* (tenant and model).
-//! A page lists the names that it uses, and refers to them by *index*.
+//! The store refers to replicas and partitions by *number*, and to the replica of a [span](crate::store::span) by its
+//! *slot* in the *domain* (tenant and model). A page lists the names that it uses, and refers to them by *index*.
 
 use crate::block_hash::BlockHash;
 use crate::catalog::names::{Partition, Replica};

@@ -1,9 +1,8 @@
 //! Produces the records of a snapshot while log entries are applied. Everything but the entries is copied at the
-//! beginning. Entries are read slab by slab; a slab that changes before it is read is copied first (see
-//! `store::preimages`).
+//! beginning. Entries are read [slab](crate::store::slab) by slab; a slab that changes before it is read is copied
+//! first (see `store::preimages`).
 //!
-//! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
-//! [`crate::store`].
+//! See also [spans](crate::store::span).
 
 use crate::snapshot::SnapshotSlice;
 use crate::snapshot::page::{PageBuilder, SnapshotNames};

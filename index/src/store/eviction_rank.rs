@@ -1,10 +1,9 @@
-//! Ranks the entries within one slab for eviction. `apply::order` combines all slabs into one order.
+//! Ranks the entries within one [slab](crate::store::slab) for eviction. `apply::order` combines all slabs into one
+//! order.
 //!
-//! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
-//! [`crate::store`].
-//!
-//! A span is evicted from its last position downwards. [`Store::insert`] ensures that each position has more tokens
-//! than the one before, or as many and a smaller hash. For example, of 16, 32 and 48 tokens, 48 is evicted next.
+//! A [span](crate::store::span) is evicted from its last position downwards. [`Store::insert`] ensures that each
+//! position has more tokens than the one before, or as many and a smaller hash. For example, of 16, 32 and 48 tokens,
+//! 48 is evicted next.
 
 use crate::block_hash::BlockHash;
 use crate::store::Store;

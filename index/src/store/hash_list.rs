@@ -1,4 +1,4 @@
-//! Copies of many hashes in one allocation. A *slab* stores adjacent hashes, see [`crate::store`].
+//! Copies of many hashes in one allocation, from reported blocks or from a [slab](crate::store::slab).
 
 use crate::block_hash::Block;
 use crate::store::positions::PositionRange;

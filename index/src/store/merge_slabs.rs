@@ -1,8 +1,8 @@
-//! Merges short slabs. If many chains grow at the same time, block by block, each block ends up in a slab of its own.
-//! When such a chain is reported as a whole, its slabs are merged. This moves keys and changes no entry.
+//! Merges short [slabs](crate::store::slab). If many chains grow at the same time, block by block, each block ends up
+//! in a slab of its own. When such a chain is reported as a whole, its slabs are merged. This moves keys and changes no
+//! entry.
 //!
-//! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
-//! [`crate::store`].
+//! See also [spans](crate::store::span).
 
 use crate::block_hash::Block;
 use crate::store::insert::OwnerIds;

@@ -1,9 +1,6 @@
-//! Batches the changes to slabs that many replicas share. Adding or removing a published span copies all other spans of
-//! its slab. So the writer copies the spans of such a slab once, changes this *pending* copy, and publishes it at the
-//! end of the log entry. Until then, lookups read the old spans.
-//!
-//! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
-//! [`crate::store`].
+//! Batches the changes to [slabs](crate::store::slab) that many replicas share. Adding or removing a published
+//! [span](crate::store::span) copies all other spans of its slab. So the writer copies the spans of such a slab once,
+//! changes this *pending* copy, and publishes it at the end of the log entry. Until then, lookups read the old spans.
 
 use crate::store::Store;
 use crate::store::memory::OutOfMemory;

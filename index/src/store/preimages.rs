@@ -1,7 +1,6 @@
-//! Pre-images for a snapshot in progress: before a slab that the snapshot hasn't reached yet changes for the first
-//! time, its content is copied. The number of changed entries is limited; beyond the limit the snapshot is aborted.
-//!
-//! A *slab* stores adjacent hashes of one partition, see [`crate::store`].
+//! Pre-images for a snapshot in progress: before a [slab](crate::store::slab) that the snapshot hasn't reached yet
+//! changes for the first time, its content is copied. The number of changed entries is limited; beyond the limit the
+//! snapshot is aborted.
 
 use crate::store::Store;
 use crate::store::slab::Slab;

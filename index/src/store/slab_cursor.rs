@@ -1,11 +1,11 @@
-//! Visits all slabs by number while the store changes between the visits. Unlike a snapshot, a cursor copies nothing
-//! and isn't registered in the store, so any number of cursors cost the writer nothing.
+//! Visits all [slabs](crate::store::slab) by number while the store changes between the visits. Unlike a snapshot, a
+//! cursor copies nothing and isn't registered in the store, so any number of cursors cost the writer nothing.
 //!
 //! Splits and merges move keys to slabs that a cursor may have passed. The store records the latest moves, and a cursor
 //! visits such slabs again. An entry that exists throughout is therefore visited at least once.
 //!
-//! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds. Spans are
-//! sorted by the *slot* that identifies the replica, see [`crate::store`].
+//! The [spans](crate::store::span) of a slab are sorted by the *slot* that identifies the replica, see
+//! [`crate::store`].
 
 use crate::store::Store;
 use crate::store::table::SharedStore;

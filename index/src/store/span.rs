@@ -1,6 +1,5 @@
-//! A span: one replica holds a range of positions of a slab. All entries of a span have the same last-seen time, tier
-//! and access count, and token counts that grow by a constant step. A *slab* stores adjacent hashes, and a *position*
-//! is the index of a hash in it, see [`crate::store`].
+//! A *span* is a range of positions of a [slab](crate::store::slab) that one replica holds. All entries of a span have
+//! the same last-seen time, tier and access count, and token counts that grow by a constant step.
 //!
 //! A span takes four words. A change in place stores a single one of them, and each intermediate state is valid; a
 //! reader loads all words and retries if the range changed meanwhile. So readers never wait for the writer.

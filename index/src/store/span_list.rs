@@ -1,8 +1,5 @@
-//! Builds the list of spans of one replica in a slab: cuts new blocks into spans, and joins neighbours that one span
-//! can describe.
-//!
-//! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
-//! [`crate::store`].
+//! Builds the list of [spans](crate::store::span) of one replica in a [slab](crate::store::slab): cuts new blocks into
+//! spans, and joins neighbours that one span can describe.
 
 use crate::block_hash::Block;
 use crate::store::slab::Slab;

@@ -1,6 +1,4 @@
 //! Records the token counts of the entries that the writer adds and removes. `apply` infers block sizes from them.
-//!
-//! See [`crate::store`] for *slabs* and *spans*.
 
 use crate::fingerprint;
 use crate::period;

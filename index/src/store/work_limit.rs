@@ -1,8 +1,8 @@
 //! Limit of the work of one lookup. A small request can name blocks that thousands of replicas hold, and the same block
 //! many times.
 //!
-//! A *slab* stores adjacent hashes, and a *span* is a range of their positions that one replica holds. A *chain* is
-//! the sequence of block hashes that is looked up.
+//! The work consists of reading the [spans](crate::store::span) of [slabs](crate::store::slab). A *chain* is the
+//! sequence of block hashes that is looked up.
 
 use crate::limits::{MAX_CHAIN_BLOCKS, MAX_SPANS_READ};
 use crate::store::positions::{PositionRange, PositionSet};

@@ -4,8 +4,8 @@
 //! The order of a tenant's prefixes is built when the tenant first exceeds its quota, and maintained from then on.
 //! Its *first* prefix is the next to be evicted.
 //!
-//! A *slab* stores adjacent hashes, and a *span* is a range of them that one replica holds. Spans name their replica by
-//! its *slot*, see [`crate::store`].
+//! The [spans](crate::store::span) of a [slab](crate::store::slab) name their replica by its *slot*, see
+//! [`crate::store`].
 
 use crate::applied::Applied;
 use crate::apply::Index;

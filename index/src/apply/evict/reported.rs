@@ -1,10 +1,10 @@
 //! Removes entries that producers report as evicted. Engines evict a chain block by block, with one event for each.
-//! Consecutive events for adjacent positions of a slab are collected in a *pending eviction*, and removed together. Any
-//! other change finishes the pending eviction first, so the result is the same.
+//! Consecutive events for adjacent positions of a [slab](crate::store::slab) are collected in a *pending eviction*, and
+//! removed together. Any other change finishes the pending eviction first, so the result is the same.
 //!
-//! A *domain* is a tenant and a model, with a *partition* for each hash scheme and adapter. A *slab* stores adjacent
-//! hashes of one partition, and a *span* is a range of them that one replica holds. The [store](crate::store) names a
-//! domain by its *id* and a replica by its *slot*, whereas a *number* is an index into one of the writer's arenas.
+//! A *domain* is a tenant and a model, with a *partition* for each hash scheme and adapter. The [store](crate::store)
+//! names a domain by its *id* and the replica of a [span](crate::store::span) by its *slot*, whereas a *number* is an
+//! index into one of the writer's arenas.
 
 use crate::apply::Index;
 use crate::apply::registry::CatalogGuard;

@@ -1,9 +1,8 @@
 //! Evicts a *group*: the entries of several replicas that have the same last-seen time. If the whole group is evicted,
-//! the order doesn't matter, and whole spans are removed. Otherwise the entries with the most tokens are evicted, and
-//! names and hashes break ties.
+//! the order doesn't matter, and whole [spans](crate::store::span) are removed. Otherwise the entries with the most
+//! tokens are evicted, and names and hashes break ties.
 //!
-//! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
-//! [`crate::store`].
+//! See also [slabs](crate::store::slab).
 
 use crate::apply::Index;
 use crate::apply::registry::CatalogGuard;

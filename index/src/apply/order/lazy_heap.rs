@@ -1,11 +1,9 @@
-//! A min-heap of slabs, ordered by their *first* entry, which is the next to be evicted.
+//! A min-heap of [slabs](crate::store::slab), ordered by their *first* entry, which is the next to be evicted.
 //!
 //! The heap is lazy: a refresh, which is the most frequent change, doesn't update it. Each slab has a *lower bound* for
 //! the rank of its first entry. Only when the bound reaches the top is the slab read, and the bound either raised or
 //! replaced by an *exact key*. An *item* is a bound or an exact key. The heap may contain duplicate items, and items of
 //! removed slabs, until it is compacted.
-//!
-//! A *slab* stores adjacent hashes, see [`crate::store`].
 
 use crate::block_hash::BlockHash;
 use crate::catalog::names::Partition;

@@ -113,13 +113,13 @@ impl EngineSettings {
 
     /// True if the engine doesn't name its sockets, and the default ports may belong to another engine. Only a node knows
     /// which engines share a host.
-    fn distrusts_default_ports(&self, engine: &Description) -> bool {
+    fn are_default_ports_ambiguous(&self, engine: &Description) -> bool {
         !engine.has_told_sockets && self.in_pool.is_none()
     }
 
     /// True if neither the engine nor the settings say where the events are.
     pub fn lacks_sockets(&self, engine: &Description) -> bool {
-        self.distrusts_default_ports(engine) && self.events.is_none()
+        self.are_default_ports_ambiguous(engine) && self.events.is_none()
     }
 
     /// Returns the sockets of each data-parallel rank; empty if the engine sends no events, or if they are unknown.
@@ -127,7 +127,7 @@ impl EngineSettings {
         // Where the engine reports no usable sockets, the loop below fills in the addresses from the settings.
         let mut ranks = match &engine.events {
             _ if self.lacks_sockets(engine) => BTreeMap::new(),
-            Events::On(guessed) if self.distrusts_default_ports(engine) => {
+            Events::On(guessed) if self.are_default_ports_ambiguous(engine) => {
                 guessed.keys().map(|rank| (*rank, Sockets::default())).collect()
             }
             Events::On(sockets) => sockets.clone(),

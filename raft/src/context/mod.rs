@@ -56,7 +56,7 @@ pub(crate) struct Context {
     pub(crate) disk_space: Arc<DiskSpace>,
     /// The results of the background work of the whole process.
     pub(crate) failures: Failures,
-    /// Set by [`Context::distrust_disk`].
+    /// Set by [`Context::stop_using_disk`].
     pub(crate) untrusted_disk: SetOnce<UntrustedDisk>,
     /// Current value of [`NodeConfig::members`].
     pub(crate) wanted_members: Mutex<Vec<Peer>>,

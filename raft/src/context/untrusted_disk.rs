@@ -37,7 +37,7 @@ impl UntrustedDisk {
 impl Context {
     /// Stops using the disk: Raft stops, and the node becomes unready. A node that can't rejoin fails instead. Only the
     /// first call has an effect.
-    pub(crate) fn distrust_disk(&self, disk: UntrustedDisk) {
+    pub(crate) fn stop_using_disk(&self, disk: UntrustedDisk) {
         if !self.config.can_rejoin() {
             self.fail(FatalError::Other(format!("{}. {ADVICE_WITHOUT_PEERS}", disk.reason)));
             return;
@@ -50,12 +50,12 @@ impl Context {
     }
 
     /// Stops using a disk with the committed log entry `index`, which the leader lacks.
-    pub(crate) fn distrust_disk_ahead_of_leader(&self, index: u64) {
+    pub(crate) fn stop_using_disk_ahead_of_leader(&self, index: u64) {
         let reason = format!(
             "the leader lacks the committed log entry {index}: some nodes have run with old copies of their disks, so \
              this node's files may have the only copy of some writes. Before a recovery, find out which nodes these \
              are: see \"Copies of volumes\" in docs/operate-a-cluster.md"
         );
-        self.distrust_disk(UntrustedDisk { reason, cluster_id: self.identity.get().map(|me| me.cluster_id) });
+        self.stop_using_disk(UntrustedDisk { reason, cluster_id: self.identity.get().map(|me| me.cluster_id) });
     }
 }

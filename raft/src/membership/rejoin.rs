@@ -13,7 +13,8 @@ use crate::membership::bootstrap_state::Disk;
 use crate::membership::peers::Peers;
 use crate::membership::removal::PeerView;
 
-/// Returns the reason to distrust a disk of `cluster_id` that knows `members`, if a recovery has replaced that cluster.
+/// Returns the reason to stop using a disk of `cluster_id` that knows `members`, if a recovery has replaced that
+/// cluster.
 pub(crate) fn detect_replacement(cluster_id: u128, members: &[Member], views: &[PeerView]) -> Option<UntrustedDisk> {
     // A removed node must not displace its former cluster. A recovery drops all other members without removing them.
     let knows_all_members = !members.is_empty() && !is_recovered(cluster_id);

@@ -28,7 +28,7 @@ impl MembershipState {
         let context = &self.context;
         let views = self.peer_views();
         if let Some(replaced) = detect_replacement(me.cluster_id, &context.members(), &views) {
-            context.distrust_disk(replaced);
+            context.stop_using_disk(replaced);
             return;
         }
         if let Some(reason) = detect_other_cluster(me.cluster_id, &self.listed_peer_views()) {

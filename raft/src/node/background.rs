@@ -99,20 +99,20 @@ async fn poll_peers_once(context: Arc<Context>) {
     }
 }
 
-/// Distrusts this node's disk if the leader's log, after `applied_at`, ends before `applied_index`. Old copies of disks
-/// can elect the same leader in the same term again, whose appends then contradict no entry.
+/// Stops using this node's disk if the leader's log, after `applied_at`, ends before `applied_index`. Old copies of
+/// disks can elect the same leader in the same term again, whose appends then contradict no entry.
 fn check_length_of_leader_log(context: &Context, applied_index: u64, applied_at: Instant) {
     for PeerSample { status, asked_at, .. } in context.cluster_samples().into_values() {
         let is_leader = status.leader == Some(status.node_id) && context.term().is_some_and(|own| status.term >= own);
         // A leader with a full disk may have failed to write entries that its followers have.
         let is_log_current = asked_at >= applied_at && !status.low_disk_space;
         if is_leader && is_log_current && status.last.is_some_and(|last| last.index < applied_index) {
-            context.distrust_disk_ahead_of_leader(applied_index);
+            context.stop_using_disk_ahead_of_leader(applied_index);
         }
     }
 }
 
-/// Updates the history of the members' disks from the replication and from the peers' statuses. Distrusts this
+/// Updates the history of the members' disks from the replication and from the peers' statuses. Stops using this
 /// node's disk if a peer rejects it.
 fn merge_and_check_disk_history(context: &Context) {
     let Some(me) = context.raft_identity() else { return };
@@ -123,7 +123,7 @@ fn merge_and_check_disk_history(context: &Context) {
         context.disk_history.merge(&status.disk_records);
         let is_own_disk_rejected = !status.disk_rejection.is_empty();
         if is_own_disk_rejected {
-            context.distrust_disk(UntrustedDisk::outdated(me.cluster_id, &status.node_name, &status.disk_rejection));
+            context.stop_using_disk(UntrustedDisk::outdated(me.cluster_id, &status.node_name, &status.disk_rejection));
         }
     }
 }
@@ -188,7 +188,7 @@ async fn watch_raft_and_health(inner: Arc<Inner>) {
                 tracing::info!("the address of a member has changed");
             }
             if let Some(index) = inner.storage.log.current().first_lost_commit_index() {
-                context.distrust_disk_ahead_of_leader(index);
+                context.stop_using_disk_ahead_of_leader(index);
             }
             update_leadership(&inner, &metrics);
             update_feature_level(context, &me);

@@ -31,7 +31,7 @@ enum JoinClusterError {
     Task(#[from] tokio::task::JoinError),
 }
 
-/// Runs until the node stops, fails or distrusts its disk.
+/// Runs until the node stops, fails, or finds that its disk is damaged or outdated.
 pub(crate) async fn run(inner: Arc<Inner>) {
     let context = &inner.context;
     let bootstrapper = inner.membership.bootstrapper();
@@ -44,7 +44,7 @@ pub(crate) async fn run(inner: Arc<Inner>) {
         () = context.stopping.cancelled() => {}
         _ = context.untrusted_disk.wait() => {}
         Err(error) = run_as_member(&inner, &bootstrapper) => match error {
-            JoinClusterError::StartCheck(StartCheckError::Untrusted(disk)) => context.distrust_disk(disk),
+            JoinClusterError::StartCheck(StartCheckError::Untrusted(disk)) => context.stop_using_disk(disk),
             error => context.fail(FatalError::Other(error.to_string())),
         },
     }

@@ -126,7 +126,7 @@ impl NodeService {
         request.cluster_id.as_ref() == cluster_id.to_be_bytes() && is_listed && has_latest_disk
     }
 
-    /// Checks and converts an append request. Distrusts the disk if the request shows that its log has diverged.
+    /// Checks and converts an append request. Stops using the disk if the request shows that its log has diverged.
     fn admit_append(
         &self,
         request: wire::AppendEntriesRequest,
@@ -183,7 +183,7 @@ impl NodeService {
         let samples = context.cluster_samples();
         let member = samples.values().map(|peer| &peer.status).find(|status| Some(status.node_id) == leader.voted_for);
         if member.is_some_and(|member| member.term == leader.term && member.leader == leader.voted_for) {
-            context.distrust_disk_ahead_of_leader(applied.index);
+            context.stop_using_disk_ahead_of_leader(applied.index);
         }
         Err(Status::failed_precondition(format!("the caller lacks the committed log entry {}", applied.index)))
     }

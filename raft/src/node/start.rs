@@ -150,7 +150,7 @@ fn assemble(
     let advertise_addr = config.advertise_addr.clone().unwrap_or(bound_addr);
     let context = Arc::new(Context::new(ContextParts { config, advertise_addr, state, disk_space, fatal_error }));
     if let Some(damage) = damage {
-        context.distrust_disk(damage);
+        context.stop_using_disk(damage);
     }
     load_disk_history(&context, bootstrap_state.state().cluster_id);
     let membership = Arc::new(MembershipState::new(context.clone(), bootstrap_state));

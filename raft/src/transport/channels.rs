@@ -115,7 +115,7 @@ impl Dialer {
     /// Drops the channels to an address at which the wrong node has answered. The next connection prefers another IP
     /// address.
     pub(crate) fn forget(&self, addr: &str) {
-        self.resolver.distrust(addr);
+        self.resolver.mark_suspect(addr);
         self.channels.lock().retain(|(cached, _), _| cached != addr);
     }
 
@@ -191,7 +191,7 @@ impl Connector {
         let handshake = tls::handshake(tcp, &self.addr, None, config);
         let stream = within_connect_timeout("no TLS handshake", handshake).await;
         // The IP address may belong to another host by now.
-        let stream = stream.inspect_err(|_| self.resolver.distrust(&self.addr))?;
+        let stream = stream.inspect_err(|_| self.resolver.mark_suspect(&self.addr))?;
         Ok(TokioIo::new(CheckedStream::new(stream, self.stall_timeout)))
     }
 

@@ -159,7 +159,7 @@ impl Resolver {
 
     /// Records that the last connection to `target` has reached another node or program. Its address is tried last from
     /// now on, but is kept, because DNS may be down.
-    pub(crate) fn distrust(&self, target: &str) {
+    pub(crate) fn mark_suspect(&self, target: &str) {
         let host = self.host(target);
         let mut host = host.lock();
         host.suspect = host.connected;

@@ -44,7 +44,8 @@ pub(crate) struct Traffic {
     samples: Vec<Sample>,
     /// The counts of each evaluation, and its time.
     counts: Vec<(Instant, HashMap<u64, TokenCounts>)>,
-    /// Names that have had a producer. If they have none now, their engines were scaled to zero.
+    /// Names that have had a producer since this node started. If such a name has no producer now, its engines are
+    /// assumed to be scaled to zero, and its lookups don't count toward the finding `names_unknown`.
     ever_reported: HashSet<LookupNames>,
     /// Number of replicas when the names of all engines were last added to `ever_reported`.
     replica_count: u64,

@@ -403,8 +403,9 @@ impl BlockMap {
         }
     }
 
-    /// True if an event is a reason for [`Self::regain_ancestors`]. That walk takes a step for each block of the prompt,
-    /// so a long answer causes it only at intervals.
+    /// True if `event` should trigger [`Self::regain_ancestors`], which visits every earlier block of the prompt. To
+    /// limit that cost, the blocks that an engine decodes one by one trigger it only at intervals, which grow with the
+    /// length of the prompt.
     fn should_regain_ancestors(&self, event: &Stored, parent: Slot) -> bool {
         let Some(parent) = self.blocks.get(parent as usize) else { return false };
         if !self.may_lack_copies || event.medium != Medium::Gpu || event.attention != Attention::WholePrefix {

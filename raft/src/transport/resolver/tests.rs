@@ -77,7 +77,7 @@ async fn an_address_of_another_program_is_tried_last() {
     answers.send(Ok(vec![former])).unwrap();
     assert_eq!(connect(&resolver, &target).await.unwrap(), former);
     resolver.record_source(&target, addr.ip());
-    resolver.distrust(&target);
+    resolver.mark_suspect(&target);
     assert_eq!(resolver.host(&target).lock().addresses(), [addr, former]);
 }
 

@@ -96,7 +96,7 @@ async fn two_empty_nodes_of_three_create_no_cluster() {
         cluster.nodes.iter().for_each(|node| node.delete_data());
         let new = cluster.start().await;
         assert!(new.iter().all(|s| s.cluster_id == new[0].cluster_id && s.cluster_id != cluster_id), "{new:?}");
-        let logged = cluster.nodes.iter().any(|node| node.log_count("founding a new cluster") > 0);
+        let logged = cluster.nodes.iter().any(|node| node.log_count("creating a new cluster") > 0);
         assert!(logged, "no log says that a new cluster was created\n{}", cluster.logs());
         cluster.kill_all();
     }

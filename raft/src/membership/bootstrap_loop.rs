@@ -119,7 +119,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
             }
             Action::CreateSingle(promise) => {
                 if seen.promise.is_none() {
-                    tracing::warn!("founding a new cluster of one node: {promise}");
+                    tracing::warn!("creating a new cluster with this node as its only founding member: {promise}");
                     // The write is skipped only if the disk has already changed, so it has changed either way.
                     self.state.make_promise(seen, &promise)?;
                     return Ok(Step::Changed);
@@ -152,7 +152,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
     /// Stores `promise` on this disk, and then asks the peers named in `to` to store it.
     async fn propose(&self, seen: &DiskState, promise: &Promise, to: &[String]) -> Result<Step, BootstrapError> {
         if seen.promise.is_none() {
-            tracing::warn!("all peers are empty: founding a new cluster with them: {promise}");
+            tracing::warn!("all peers are empty: creating a new cluster with them as founding members: {promise}");
             if self.state.make_promise(seen, promise)? == ChangeOutcome::Outdated {
                 return Ok(Step::Changed);
             }
@@ -173,7 +173,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
         if failures.is_empty() {
             return Ok(Step::Changed);
         }
-        self.set_waiting(&format!("founding {promise}; not promised by all peers: {}", failures.join("; ")));
+        self.set_waiting(&format!("creating {promise}; not all peers have agreed: {}", failures.join("; ")));
         Ok(Step::Idle)
     }
 

@@ -196,7 +196,7 @@ enum Refusal<'a> {
     OtherPeers { name: &'a str, peer_names: &'a [String] },
     #[error("{name} is the disk {node_id:016x}, which that list does not name")]
     OtherDisk { name: &'a str, node_id: u64 },
-    #[error("{name} has promised to found {held}")]
+    #[error("the data directory of {name} is reserved for the new {held}")]
     OtherPromise { name: &'a str, held: &'a Promise },
 }
 

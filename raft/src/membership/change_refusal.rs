@@ -41,8 +41,8 @@ pub(crate) enum Refusal<'a> {
     )]
     OtherCluster { name: &'a str, addr: &'a str, actual: u128, expected: u128 },
     #[error(
-        "the disk of {name} at {addr} has promised to found {promise}; stop that node, move its data directory away \
-         and start it with --bootstrap=never, then run this again"
+        "the disk of {name} at {addr} is reserved for the new {promise}; stop that node, move its data directory \
+         away and start it with --bootstrap=never, then run this again"
     )]
     OtherPromise { name: &'a str, addr: &'a str, promise: &'a Promise },
     #[error("the disk {id:016x} at {addr} is the member {owner} already, not {name}")]

@@ -29,8 +29,8 @@ pub(super) fn join_existing(seen: &Observations<'_>, cluster_id: u128) -> Action
         }
         Some(held) if held.cluster_id() != cluster_id => Action::Stop {
             reason: format!(
-                "this disk has promised to found {held}, but its peers belong to cluster {cluster_id:032x}; move its \
-                 data directory away to let it join them"
+                "this data directory is reserved for the new {held}, but the peers belong to cluster \
+                 {cluster_id:032x}; move the data directory away to let the node join them"
             ),
         },
         // No peer lists this disk, but only the leader's list proves that the disk was replaced.

@@ -22,8 +22,8 @@ pub(super) fn bootstrap_single(seen: &Observations<'_>, fresh_cluster_id: u128) 
         Some(held) if held.founders() == [founder.clone()] => Action::CreateSingle(held.clone()),
         Some(held) => Action::Stop {
             reason: format!(
-                "this disk has promised to found {held}; start it with that peer list and --bootstrap=peers, or empty \
-                 its data directory"
+                "this data directory is reserved for the new {held}; start the node with these names in --peers and \
+                 with --bootstrap=peers, or empty its data directory"
             ),
         },
         None => match Promise::new(fresh_cluster_id, vec![founder]) {
@@ -79,8 +79,8 @@ fn continue_with_promise(seen: &Observations<'_>, held: &Promise) -> Action {
     if !held.has_names(&seen.identity.peer_names) {
         return Action::Stop {
             reason: format!(
-                "this disk has promised to found {held}, but --peers is now {}; start it with the names of the promise \
-                 or move its data directory away",
+                "this data directory is reserved for the new {held}, but --peers is now {}; start the node with the \
+                 previous names in --peers, or move its data directory away",
                 seen.identity.peer_names.join(",")
             ),
         };
@@ -94,8 +94,7 @@ fn continue_with_promise(seen: &Observations<'_>, held: &Promise) -> Action {
     if unanswered.is_none() {
         let has_lost_disk = |founder: &&Founder| seen.current_id(&founder.name) != Some(founder.node_id);
         if let Some(Founder { name, node_id: id }) = held.founders().iter().find(has_lost_disk) {
-            let reason =
-                format!("{name} has lost the disk {id:016x} that was to found {held}, and no peer is a member");
+            let reason = format!("{name} has lost the disk {id:016x} needed to create {held}, and no peer is a member");
             return Action::DropPromise { reason };
         }
         if may_create && without_promise.is_empty() {
@@ -109,7 +108,7 @@ fn continue_with_promise(seen: &Observations<'_>, held: &Promise) -> Action {
     }
     let yet_to_promise: Vec<&str> = without_promise.iter().map(|answer| answer.name.as_str()).collect();
     let waiting_for = unanswered.unwrap_or_else(|| yet_to_promise.join(", "));
-    Action::Wait { reason: format!("this node has promised to found {held}; waiting for {waiting_for}") }
+    Action::Wait { reason: format!("this node is ready to create {held}; waiting for {waiting_for}") }
 }
 
 /// Proposes a new cluster, or the promise that a peer holds for the same disks. All peers have answered, and this node
@@ -123,10 +122,7 @@ fn propose(seen: &Observations<'_>, fresh_cluster_id: u128) -> Action {
     for answer in seen.answered() {
         if let PeerState::Promised(held) = &answer.state {
             if held.founders() != promise.founders() {
-                let reason = format!(
-                    "{} must first drop its promise to found {held}, which can no longer be fulfilled",
-                    answer.name
-                );
+                let reason = format!("waiting for {} to abandon {held}, which can no longer be created", answer.name);
                 return Action::Wait { reason };
             }
             promise = held.clone();
@@ -150,7 +146,7 @@ fn coordinator<'a>(seen: &Observations<'a>) -> Option<&'a str> {
 fn describe_peer_list_mismatch(seen: &Observations<'_>) -> Option<String> {
     let other = seen.answered().find(|answer| answer.peer_names != seen.identity.peer_names)?;
     Some(format!(
-        "{} was started with other --peers ({}) than this node ({}); a cluster is founded only by nodes with the same \
+        "{} was started with other --peers ({}) than this node ({}); to create a cluster, all nodes need the same \
          names in --peers",
         other.name,
         other.peer_names.join(","),

@@ -152,7 +152,7 @@ fn bootstrap_single() {
         assert_eq!(resumed, Action::CreateSingle(mine.clone()));
     }
     let other = decide(&solo(&[]), &disk("", promise("L")), &none, FRESH);
-    assert!(matches!(&other, Action::Stop { reason } if reason.contains("promised to found")), "{other:?}");
+    assert!(matches!(&other, Action::Stop { reason } if reason.contains("reserved for the new cluster")), "{other:?}");
     let started = decide(&solo(&[]), &disk("m", Some(list(7, [1, 2, 3]))), &none, FRESH);
     assert_eq!(started, Action::Start { cluster_id: 7, initial_members: Some(list(7, [1, 2, 3])) });
     let stale = decide(&solo(&[]), &disk("m", Some(mine)), &none, FRESH);

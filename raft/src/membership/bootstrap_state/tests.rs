@@ -92,7 +92,7 @@ fn makes_one_matching_promise() {
     assert_eq!(state.answer_promise(&peers, &good), PromiseAnswer::Promised);
     assert_eq!(state.peer_state(), PeerState::Promised(good.clone()));
     let (reason, held) = refusal_text(state.answer_promise(&peers, &list(8, &[("a", 1), ("b", 2)])));
-    assert!(reason.contains("has promised") && held == Some(good.clone()), "{reason}");
+    assert!(reason.contains("is reserved") && held == Some(good.clone()), "{reason}");
 
     assert_eq!(state.adopt(&state.state(), 7).unwrap(), ChangeOutcome::Written);
     assert!(refusal_text(state.answer_promise(&peers, &good)).0.contains("member of cluster"));

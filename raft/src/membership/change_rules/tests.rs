@@ -141,7 +141,7 @@ fn adds_members() {
         ("a1 b2", misnamed, "was started as b, not as d"),
         ("a1 b2", add("d", "d", 2, of(CLUSTER), 2), "is the member b already, not d"),
         ("a1 b2", add("d", "d", 4, of(8), 2), "belongs to cluster 00000000000000000000000000000008"),
-        ("a1 b2", add("d", "d", 4, promised, 2), "has promised to found cluster"),
+        ("a1 b2", add("d", "d", 4, promised, 2), "is reserved for the new cluster"),
         (
             "a1 b2",
             add("d", "d", 4, PeerState::Empty, 1),

@@ -41,8 +41,12 @@ impl EvictionCounts {
 pub struct Applied {
     /// Result of each batch, in order.
     pub batches: Vec<BatchOutcome>,
-    /// Number of updates, entries, events and registrations that were refused. Either their tenant has too many
-    /// replicas or names, or they exceed [`crate::limits`], which servers normally check before they log a delta.
+    /// Number of updates, entries, events and registrations that were refused. The causes are:
+    ///
+    /// - Their tenant has too many replicas, names or registrations.
+    /// - They exceed [`crate::limits`], which servers normally check before they log a delta.
+    /// - The store has no space for the first entries of a replica.
+    /// - A page of a restored backup is damaged.
     pub refused: u64,
     /// Updates and registrations in `refused` whose tenant has too many replicas or names, by replica.
     pub over_replica_limit: BTreeMap<ReplicaId, u64>,

@@ -143,7 +143,7 @@ pub struct NodeStatus {
     pub has_diverged: bool,
     /// Batches skipped as duplicates since the start.
     pub duplicate_batches: u64,
-    /// Updates that were ignored because their tenant has too many replicas.
+    /// Updates, entries and registrations that the index refused, see [`prefixd_index::applied::Applied::refused`].
     pub refused_updates: u64,
     /// Reports of registered engines that were skipped, because a later report or registration was already applied.
     pub stale_reports: u64,

@@ -52,7 +52,7 @@ pub(crate) struct StateSummary {
     pub(crate) sweeps: u64,
     /// Batches that were skipped because they were already applied.
     pub(crate) duplicate_batches: u64,
-    /// Updates that were ignored because their tenant has too many replicas.
+    /// Updates, entries and registrations that the index refused, see [`prefixd_index::applied::Applied::refused`].
     pub(crate) refused_updates: u64,
     /// Engine deltas that were skipped because a later delta or registration was already applied.
     pub(crate) stale_reports: u64,

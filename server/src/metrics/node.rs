@@ -96,7 +96,7 @@ fn encode_apply_results(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus
     gauge(encoder, "prefixd_diverged", help, f64::from(status.has_diverged))?;
     let duplicates = status.duplicate_batches;
     counter(encoder, "prefixd_duplicate_batches", "Batches skipped because they were applied before", duplicates)?;
-    let help = "Updates ignored because their tenant has too many replicas";
+    let help = "Updates and registrations ignored because of a tenant limit, invalid content or a lack of memory";
     counter(encoder, "prefixd_refused_updates", help, status.refused_updates)?;
     let help = "Reports of registered engines that were skipped because they came late or twice";
     counter(encoder, "prefixd_engine_stale_reports", help, status.stale_reports)

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import pathlib
 import secrets
 import shutil
 import signal
@@ -16,6 +17,9 @@ HOSTS = {"n0": "10.9.0.10", "n1": "10.9.0.11", "n2": "10.9.0.12"}
 SERVERS = ",".join(f"{host}:9090" for host in HOSTS.values())
 PEERS = ",".join(f"{name}={host}:9091" for name, host in HOSTS.items())
 WAIT_SECONDS = 120
+SHIM_SOURCE = pathlib.Path(__file__).resolve().parents[1] / "harness/src/shim.c"
+# Imitates a kernel whose transparent huge pages are set to `always`, on which a process needs the most memory.
+HUGE_PAGES = {"LD_PRELOAD": "./shim.so", "PREFIXD_SHIM_HUGE_PAGES": "always"}
 
 
 class Failure(Exception):
@@ -55,8 +59,8 @@ class Process:
         self.child = None
 
     def start(self):
-        # As in the container image.
-        environment = {**os.environ, "MIMALLOC_PURGE_DELAY": "10"}
+        # The container image has the same delay.
+        environment = {**os.environ, **HUGE_PAGES, "MIMALLOC_PURGE_DELAY": "10"}
         with open(f"{self.name}.log", "ab") as log:
             self.child = subprocess.Popen(self.command, stdout=log, stderr=log, env=environment)
 
@@ -117,6 +121,7 @@ class Cluster:
         self.tokens = {"lookup": secrets.token_hex(32), "report": secrets.token_hex(32)}
 
     async def start(self, tenants):
+        await run("cc", "-shared", "-fPIC", "-O2", "-U_FORTIFY_SOURCE", "-o", "shim.so", str(SHIM_SOURCE), "-ldl", "-lpthread")
         # `ip netns` keeps its files in /run.
         await run("mount", "--types=tmpfs", "none", "/run")
         await ip("link set lo up")

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Runs main.py with the release build, or with the program in PREFIXD_BINARY. Needs binutils, iproute2, openssl, and
-# Python with venv. The run has its own network and process namespaces, so no port conflicts and no process outlives it.
+# Runs main.py with the release build, or with the program in PREFIXD_BINARY. Needs binutils, a C compiler, iproute2,
+# openssl, and Python with venv. The run has its own network and process namespaces, so no port conflicts and no process
+# outlives it.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 venv=target/endurance-venv

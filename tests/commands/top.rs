@@ -4,7 +4,9 @@ use super::*;
 use clap::Parser;
 use prefixd::commands::{Cli, Command};
 use prefixd_harness::cluster::Cluster;
+use prefixd_harness::command_line::{prefixd, prefixd_with};
 use prefixd_server::overview::Overview;
+use prefixd_test_support::certs::{TestCa, TestFiles};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn top_asks_the_internal_port() {
@@ -16,6 +18,41 @@ async fn top_asks_the_internal_port() {
         let Command::Top(args) = Cli::try_parse_from(line).unwrap().command else { panic!("not top") };
         let exit_code = prefixd::commands::run(Command::Top(args)).await;
         assert_eq!(format!("{exit_code:?}"), format!("{:?}", std::process::ExitCode::from(code)), "{address}");
+    }
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn top_trusts_the_ca_of_the_other_clients() {
+    let files = TestFiles::new();
+    let ca = TestCa::new();
+    let ca_file = files.write("ca", &ca.pem());
+    let other_ca_file = files.write("other-ca", &TestCa::new().pem());
+    let (cert, key) = files.pair("node", &ca.issue(&["localhost"]));
+    let server = Server::start_with(&[("internal_tls_cert_file", &cert), ("internal_tls_key_file", &key)]).await;
+    let address = format!("localhost:{}", server.bound.internal.port());
+    let top = ["top", "--once", "--internal", &address];
+
+    let output = prefixd_with(&[("PREFIXD_CLIENT_TLS_CA", &ca_file)], &top).await;
+    assert!(output.succeeded, "{}", output.text());
+    prefixd_with(&[("PREFIXD_CLIENT_TLS_CA", &other_ca_file)], &top).await.assert_refused(&["certificate"]);
+    prefixd(&top).await.assert_refused(&["--tls-ca"]);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_a_ca_top_sends_its_token_without_tls_only_to_a_loopback_address() {
+    let files = TestFiles::new();
+    let ca_file = files.write("ca", &TestCa::new().pem());
+    let token_file = files.write("token", "secret\n");
+    let server = Server::start_with(&[("controller_token_file", &token_file)]).await;
+    // Linux connects 0.0.0.0 to this machine, although it is not a loopback address.
+    for (host, is_answered) in [("127.0.0.1", true), ("0.0.0.0", false)] {
+        let address = format!("{host}:{}", server.bound.internal.port());
+        let top = ["top", "--once", "--internal", &address, "--token-file", &token_file];
+        let output = prefixd_with(&[("PREFIXD_CLIENT_TLS_CA", &ca_file)], &top).await;
+        assert_eq!(output.succeeded, is_answered, "{host}: {}", output.text());
+        assert_eq!(output.text().contains("only with TLS"), !is_answered, "{host}: {}", output.text());
     }
     server.stop().await;
 }

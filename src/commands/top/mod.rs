@@ -47,8 +47,8 @@ pub struct Args {
     /// File with controller tokens, in the format of --controller-token-file; the first token is used
     #[arg(long, value_name = "FILE", env = "PREFIXD_TOP_TOKEN_FILE")]
     token_file: Option<PathBuf>,
-    /// Enable TLS and trust this CA (PEM file)
-    #[arg(long, value_name = "FILE", env = "PREFIXD_TOP_TLS_CA")]
+    /// Trust this CA (PEM file) on the ports that use TLS, and send the token to another machine only with TLS
+    #[arg(long, value_name = "FILE", env = "PREFIXD_CLIENT_TLS_CA")]
     tls_ca: Option<PathBuf>,
     /// Print the overview once and exit
     #[arg(long)]
@@ -72,7 +72,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
 struct Source {
     addresses: Vec<String>,
     authorization: Option<String>,
-    is_https: bool,
+    has_ca: bool,
     client: HttpClient,
 }
 
@@ -96,7 +96,7 @@ impl Source {
         Ok(Self {
             addresses,
             authorization: token.map(|token| format!("Bearer {token}")),
-            is_https: tls.is_some(),
+            has_ca: tls.is_some(),
             client: HttpClient::with_tls(tls),
         })
     }
@@ -117,13 +117,17 @@ impl Source {
 
     /// Asks one address. Returns `None` if nothing listens there.
     async fn overview_at(&self, address: &str) -> Result<Option<RouterOverview>> {
-        let scheme = if self.is_https { "https" } else { "http" };
-        let url = format!("{scheme}://{address}").parse::<BaseUrl>()?;
-        let request = self.client.get(&url, "/overview").authorization(self.authorization.as_deref());
-        let HttpResponse { status, body } = match request.send(TIMEOUT).await {
+        let plain_url = format!("http://{address}").parse()?;
+        let tls_url = format!("https://{address}").parse()?;
+        let HttpResponse { status, body } = match self.get(&plain_url, &tls_url).await {
             Ok(response) => response,
             Err(HttpError::Refused) => return Ok(None),
-            Err(error @ HttpError::Invalid(_)) if !self.is_https => bail!("{error}\nA port with TLS needs --tls-ca."),
+            Err(error @ HttpError::Invalid(_)) if !self.has_ca => bail!("{error}\nA port with TLS needs --tls-ca."),
+            Err(error @ HttpError::Connect(_)) if self.has_ca && self.exposes_token(&plain_url) => {
+                bail!(
+                    "{error}\nWith --tls-ca or PREFIXD_CLIENT_TLS_CA, the token goes to another machine only with TLS."
+                )
+            }
             Err(error) => return Err(error.into()),
         };
         let reason = String::from_utf8_lossy(body.trim_ascii());
@@ -135,6 +139,26 @@ impl Source {
             StatusCode::NOT_FOUND => bail!("this is not the internal HTTP port of a node"),
             status => bail!("{reason} ({status})"),
         }
+    }
+
+    /// Requests the overview. The internal port often has no TLS although the gRPC port has, so a failed handshake is
+    /// followed by a plain request, unless that request would expose the token.
+    async fn get(&self, plain_url: &BaseUrl, tls_url: &BaseUrl) -> Result<HttpResponse, HttpError> {
+        let send = |url| self.client.get(url, "/overview").authorization(self.authorization.as_deref()).send(TIMEOUT);
+        if !self.has_ca {
+            return send(plain_url).await;
+        }
+        match send(tls_url).await {
+            Err(tls_error @ HttpError::Connect(_)) if !self.exposes_token(plain_url) => {
+                send(plain_url).await.map_err(|_| tls_error)
+            }
+            result => result,
+        }
+    }
+
+    /// True if a request without TLS would send the token over a network.
+    fn exposes_token(&self, url: &BaseUrl) -> bool {
+        self.authorization.is_some() && !url.is_loopback()
     }
 }
 

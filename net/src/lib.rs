@@ -7,6 +7,7 @@ pub mod bounded_json;
 pub mod caller_usage;
 pub mod certificates;
 mod connection_limit;
+pub mod duration;
 pub mod environment;
 mod error_chain;
 pub mod escape;

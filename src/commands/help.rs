@@ -1,10 +1,13 @@
-//! The layout of `prefixd --help`. clap lists all subcommands under one heading, so a template groups them by task.
+//! The layout of `prefixd --help` and `prefixd ctl --help`. clap lists all subcommands under one heading, so a template
+//! groups them by task.
 
-use crate::commands::Command;
 use clap::Subcommand;
 
-/// The headings of the help text, each with the names of its subcommands.
-pub const GROUPS: [(&str, &[&str]); 7] = [
+/// The headings of a help text, each with the names of its subcommands.
+pub type Groups = &'static [(&'static str, &'static [&'static str])];
+
+/// The groups of `prefixd --help`.
+pub const GROUPS: Groups = &[
     ("Service commands", &["serve", "sidecar"]),
     ("Index commands", &["lookup", "report"]),
     ("Administration commands", &["top", "doctor", "ctl"]),
@@ -14,21 +17,30 @@ pub const GROUPS: [(&str, &[&str]); 7] = [
     ("Other commands", &["generate"]),
 ];
 
-/// Returns the help template of the top-level command.
-pub(super) fn template() -> String {
-    let prefixd = Command::augment_subcommands(clap::Command::new("prefixd"));
-    let header = prefixd.get_styles().get_header();
-    let literal = prefixd.get_styles().get_literal();
-    let width = prefixd.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or_default();
+/// The groups of `prefixd ctl --help`.
+pub const CTL_GROUPS: Groups = &[
+    ("Cluster commands", &["status", "member", "transfer-leader", "digest"]),
+    ("Index commands", &["replicas", "entries", "clear", "sweep"]),
+    ("Tenant commands", &["tenant", "policy", "template"]),
+    ("Disaster recovery commands", &["backup", "restore", "recover"]),
+    ("Router commands", &["engine", "request", "compare"]),
+];
+
+/// Returns the help template of a command with the subcommands `S`. `name` is the command as the user types it.
+pub(super) fn template<S: Subcommand>(name: &'static str, groups: Groups) -> String {
+    let parent = S::augment_subcommands(clap::Command::new(name));
+    let header = parent.get_styles().get_header();
+    let literal = parent.get_styles().get_literal();
+    let width = parent.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or_default();
 
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
-    for (heading, names) in GROUPS {
+    for (heading, commands) in groups {
         template += &format!("\n{header}{heading}:{header:#}\n");
-        for name in names {
-            let about = prefixd.find_subcommand(name).and_then(clap::Command::get_about).cloned().unwrap_or_default();
-            template += &format!("  {literal}{name:<width$}{literal:#}  {about}\n");
+        for command in *commands {
+            let about = parent.find_subcommand(command).and_then(clap::Command::get_about).cloned().unwrap_or_default();
+            template += &format!("  {literal}{command:<width$}{literal:#}  {about}\n");
         }
     }
     template += &format!("\n{header}Options:{header:#}\n{{options}}\n");
-    template + "\nRun `prefixd COMMAND --help` for the flags of a command.\n"
+    template + &format!("\nRun `{name} COMMAND --help` for the flags of a command.\n")
 }

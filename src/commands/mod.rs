@@ -36,7 +36,7 @@ const MAX_WORKER_THREADS: usize = 4;
 
 /// A replicated index of the prompt prefixes that inference engines have cached, and a router that builds on it
 #[derive(Debug, Parser)]
-#[command(name = "prefixd", version, arg_required_else_help = true, help_template = help::template())]
+#[command(name = "prefixd", version, arg_required_else_help = true, help_template = help::template::<Command>("prefixd", help::GROUPS))]
 pub struct Cli {
     /// The subcommand.
     #[command(subcommand)]

@@ -253,7 +253,7 @@ class Story:
             return blocks
 
         with concurrent.futures.ThreadPoolExecutor() as threads:
-            bench = threads.submit(self.on_client, "bench mixed --seconds 40 --rate 200 --block-rate 2000 --chains 256")
+            bench = threads.submit(self.on_client, "bench mixed --duration 40s --rate 200 --block-rate 2000 --chains 256")
             reports = threads.submit(report)
             try:
                 # The benchmark first reports its chains, and warms up.

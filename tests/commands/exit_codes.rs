@@ -3,6 +3,7 @@
 use super::*;
 use clap::Parser;
 use prefixd::commands::{Cli, Command, run};
+use prefixd_harness::command_line::prefixd;
 use std::io::Write;
 use std::process::ExitCode;
 
@@ -13,12 +14,12 @@ fn parse(line: &[&str]) -> Result<Command, clap::Error> {
 #[tokio::test(flavor = "multi_thread")]
 async fn exits_with_2_for_a_missing_file_and_with_1_for_an_unreachable_node() {
     let unreachable = ports::reserve_addr().to_string();
-    let args = ["--tenant", "t", "--model", "m", "--blocks", "0a", "--timeout-ms", "300", "--server", &unreachable];
+    let args = ["--tenant", "t", "--model", "m", "--blocks", "0a", "--timeout", "300ms", "--server", &unreachable];
     let report = [&["report", "--replica", "r"], &args[..]].concat();
     let lookup = [&["lookup"], &args[..]].concat();
-    let bench = vec!["bench", "lookup", "--timeout-ms", "300", "--server", &unreachable];
+    let bench = vec!["bench", "lookup", "--timeout", "300ms", "--server", &unreachable];
     let ctl = vec!["ctl", "--admin", &unreachable, "status"];
-    let doctor = vec!["doctor", "--timeout-ms", "300", "--server", &unreachable];
+    let doctor = vec!["doctor", "--timeout", "300ms", "--server", &unreachable];
     for line in [ctl, doctor, report, lookup, bench] {
         let missing = [&line[..], &["--tls-ca", "/no/such/file.pem"]].concat();
         for (line, code) in [(missing, 2), (line, 1)] {
@@ -55,12 +56,39 @@ async fn ctl_reports_a_node_without_a_cluster_before_the_timeout() {
     file.write_all(br#"{"version":7,"policies":[]}"#).unwrap();
     let set = ["policy", "set", file.path().to_str().unwrap()];
     for command in [&["transfer-leader"][..], &["member", "remove", "n9"], &["sweep"], &set] {
-        let Command::Ctl(args) = parse(&[&["ctl", "--admin", &node, "--timeout", "2"], command].concat()).unwrap()
+        let Command::Ctl(args) = parse(&[&["ctl", "--admin", &node, "--timeout", "2s"], command].concat()).unwrap()
         else {
             panic!("not ctl")
         };
         let error = prefixd::commands::ctl::run(&args).await.unwrap_err().to_string();
         assert!(error.contains("belongs to no cluster yet") && !error.contains("--timeout"), "{command:?}: {error}");
     }
+    server.stop().await;
+}
+
+#[test]
+fn every_duration_accepts_a_unit() {
+    let lines = [
+        "ctl status --timeout 5s",
+        "ctl status --timeout 5",
+        "lookup --timeout 1m --ttft-ms 0.1s",
+        "report --timeout-ms 2s",
+        "report --timeout-ms 2000",
+        "bench lookup --duration 1m --warmup 500ms",
+        "dev --stop-timeout 1m",
+    ];
+    for line in lines {
+        let words: Vec<_> = line.split(' ').collect();
+        assert!(parse(&words).is_ok(), "{line}");
+    }
+    let error = parse(&["ctl", "status", "--timeout", "2h"]).unwrap_err().to_string();
+    assert!(error.contains("expected a duration from 1ms to 1h"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_router_ctl_engine_names_the_command_that_lists_replicas() {
+    let server = Server::start().await;
+    let output = prefixd(&["ctl", "--admin", &server.bound.node.to_string(), "engine", "list"]).await;
+    output.assert_refused(&["runs only the index", "`prefixd ctl replicas`"]);
     server.stop().await;
 }

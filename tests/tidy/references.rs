@@ -5,7 +5,7 @@ use crate::pages::pages;
 use crate::root;
 use clap::{Command, CommandFactory};
 use prefixd::commands::Cli;
-use prefixd::commands::help::GROUPS;
+use prefixd::commands::help::{CTL_GROUPS, GROUPS};
 use prefixd_routing_service::settings::SETTINGS as ROUTER_SETTINGS;
 use prefixd_server::config::settings::SPECS as INDEX_SPECS;
 use prefixd_server::config::table::{Reloading, SettingSpec};
@@ -161,11 +161,14 @@ fn the_help_describes_every_command_and_flag() {
 #[test]
 fn every_subcommand_is_in_exactly_one_group() {
     let prefixd = Cli::command();
-    let mut subcommands: Vec<_> = prefixd.get_subcommands().map(Command::get_name).collect();
-    let mut grouped = GROUPS.map(|(_, names)| names).concat();
-    subcommands.sort_unstable();
-    grouped.sort_unstable();
-    assert_eq!(grouped, subcommands);
+    let ctl = prefixd.find_subcommand("ctl").expect("a subcommand");
+    for (command, groups) in [(&prefixd, GROUPS), (ctl, CTL_GROUPS)] {
+        let mut subcommands: Vec<_> = command.get_subcommands().map(Command::get_name).collect();
+        let mut grouped: Vec<_> = groups.iter().flat_map(|(_, names)| *names).copied().collect();
+        subcommands.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, subcommands);
+    }
 }
 
 #[test]

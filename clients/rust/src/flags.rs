@@ -2,13 +2,16 @@
 
 use crate::{Client, ClientConfig, Error};
 use prefixd_api::call_failure::CallFailure;
-use prefixd_net::{FileError, FlagFile, IdentityFiles, TlsError, client_config_from_files};
+use prefixd_net::{FileError, FlagFile, IdentityFiles, TlsError, client_config_from_files, duration};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 use tonic::{Code, Status};
 
 /// Port of a node on this machine.
 const DEFAULT_ADDRESS: &str = "127.0.0.1:9090";
+/// The values of `--timeout` that commands accept.
+pub const TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(3_600);
 
 /// Why no client can be created from the flags.
 #[derive(Debug, thiserror::Error)]
@@ -51,9 +54,12 @@ impl Servers {
 pub struct Target {
     #[command(flatten)]
     servers: Servers,
-    /// Timeout of a call including all retries, in milliseconds [default: 2000 for reads, 15000 for writes]
-    #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..=3_600_000))]
-    timeout_ms: Option<u64>,
+    /// Timeout of a call including all retries [default: 2s for reads, 15s for writes]
+    #[arg(long, value_name = "DURATION", value_parser = duration::flag_in_seconds(TIMEOUTS))]
+    timeout: Option<Duration>,
+    /// The same as --timeout, but a number without a unit is in milliseconds
+    #[arg(long, value_name = "MS", value_parser = duration::flag(TIMEOUTS, Duration::from_millis(1)), conflicts_with = "timeout")]
+    timeout_ms: Option<Duration>,
     /// Enable TLS and trust this CA (PEM file)
     #[arg(long, value_name = "FILE", env = "PREFIXD_CLIENT_TLS_CA")]
     tls_ca: Option<PathBuf>,
@@ -77,8 +83,12 @@ impl Target {
     /// Sets the timeout of calls if the user has given none.
     #[must_use]
     pub fn with_default_timeout(mut self, timeout: Duration) -> Self {
-        self.timeout_ms = self.timeout_ms.or(u64::try_from(timeout.as_millis()).ok());
+        self.timeout = self.given_timeout().or(Some(timeout));
         self
+    }
+
+    fn given_timeout(&self) -> Option<Duration> {
+        self.timeout.or(self.timeout_ms)
     }
 
     /// Creates a client with these flags.
@@ -97,9 +107,9 @@ impl Target {
         let default = [DEFAULT_ADDRESS.to_owned()];
         let addresses = self.servers.given().unwrap_or(&default);
         let mut config = ClientConfig::new(addresses.iter().map(|address| address.trim()));
-        if let Some(timeout_ms) = self.timeout_ms {
-            config.read_deadline = Duration::from_millis(timeout_ms);
-            config.write_deadline = Duration::from_millis(timeout_ms);
+        if let Some(timeout) = self.given_timeout() {
+            config.read_deadline = timeout;
+            config.write_deadline = timeout;
         }
         if let Some(ca) = FlagFile::optional("tls-ca", self.tls_ca.as_ref()) {
             let cert = FlagFile::optional("tls-cert", self.tls_cert.as_ref());

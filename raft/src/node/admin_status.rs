@@ -88,7 +88,8 @@ impl Node {
         match self.inner.admin_extension.get() {
             None => Err(Status::unavailable("the node is starting")),
             Some(None) => Err(Status::failed_precondition(
-                "this node runs only the index service, and the command needs a node that runs the router",
+                "this node runs only the index service, and the command needs a node that runs the router; \
+                 `prefixd ctl replicas` lists the engines in the index",
             )),
             Some(Some(extension)) => extension.upgrade().ok_or_else(|| Status::unavailable("the node is stopping")),
         }

@@ -4,6 +4,7 @@
 #![expect(clippy::missing_errors_doc, reason = "all parsers fail in the same way, see above")]
 
 use prefixd_net::BaseUrl;
+use prefixd_net::duration::{describe_range, parse_duration, parse_with_default_unit};
 use prefixd_raft::Peer;
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -28,12 +29,8 @@ pub enum Expected {
     WholeNumber(RangeInclusive<u64>),
     #[error("a number from {} to {}", .0.start(), .0.end())]
     Number(RangeInclusive<f32>),
-    #[error(
-        "a duration from {} to {} with a unit (us, ms, s, m, h, d), such as 30s or 1h30m",
-        format_duration(*min),
-        format_duration(*max)
-    )]
-    Duration { min: Duration, max: Duration },
+    #[error("{}", describe_range(.0))]
+    Duration(RangeInclusive<Duration>),
     #[error(
         "a size from {} to {} with a unit (B, KiB, MiB, GiB, TiB), such as 8MiB",
         format_bytes(*min),
@@ -48,9 +45,6 @@ pub enum Expected {
 
 /// Maximum length of a member's name, which is that of a DNS name.
 const MAX_NAME_BYTES: usize = 253;
-/// The units of durations, in seconds.
-const DURATION_UNITS: [(&str, f64); 8] =
-    [("ns", 1e-9), ("us", 1e-6), ("µs", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3_600.0), ("d", 86_400.0)];
 /// The units of sizes, largest first.
 const BYTE_UNITS: [(&str, u64); 5] = [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
@@ -122,8 +116,15 @@ pub fn real(range: RangeInclusive<f32>) -> impl Fn(&str) -> Parsed<f32> {
 pub fn duration(range: RangeInclusive<Duration>) -> impl Fn(&str) -> Parsed<Duration> {
     move |given| match parse_duration(given) {
         Some(duration) if range.contains(&duration) => Ok(duration),
-        _ => Err(Expected::Duration { min: *range.start(), max: *range.end() }),
+        _ => Err(Expected::Duration(range.clone())),
     }
+}
+
+/// Parses a duration into a field of the API that counts milliseconds. A number without a unit is in milliseconds.
+pub fn milliseconds(given: &str) -> Parsed<i32> {
+    let duration = parse_with_default_unit(given, ms(1));
+    let count = duration.and_then(|duration| duration.as_micros().div_ceil(1_000).try_into().ok());
+    count.ok_or(Expected::Duration(Duration::ZERO..=ms(i32::MAX as u64)))
 }
 
 /// Parses the time to live of a tenant's entries.
@@ -220,28 +221,6 @@ fn parse_bytes(given: &str) -> Option<usize> {
     count.checked_mul(unit_bytes)?.try_into().ok()
 }
 
-/// Parses a duration in the syntax of Go and Kubernetes, such as `1h30m`. It also accepts days, but no sign.
-pub fn parse_duration(given: &str) -> Option<Duration> {
-    if given.is_empty() {
-        return None;
-    }
-    if given == "0" {
-        return Some(Duration::ZERO);
-    }
-    let mut rest = given;
-    let mut seconds = 0.0;
-    while !rest.is_empty() {
-        let number_end = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let (number, tail) = rest.split_at(number_end);
-        let unit_end = tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len());
-        let (unit, next) = tail.split_at(unit_end);
-        let (_, unit_seconds) = DURATION_UNITS.iter().find(|(name, _)| *name == unit)?;
-        seconds += number.parse::<f64>().ok()? * unit_seconds;
-        rest = next;
-    }
-    Duration::try_from_secs_f64(seconds).ok()
-}
-
 /// Formats names as "a, b or c".
 fn alternatives(names: &[&str]) -> String {
     match names.split_last() {
@@ -256,24 +235,10 @@ fn format_bytes(bytes: u64) -> String {
     unit.map_or_else(|| bytes.to_string(), |(name, size)| format!("{}{name}", bytes / size))
 }
 
-/// Formats a duration in the largest unit that needs no fraction.
-pub fn format_duration(duration: Duration) -> String {
-    let us = duration.as_micros();
-    if us == 0 {
-        return "0".into();
-    }
-    let units_in_us = [("d", 86_400_000_000), ("h", 3_600_000_000), ("m", 60_000_000), ("s", 1_000_000), ("ms", 1_000)];
-    for (unit, size) in units_in_us {
-        if us.is_multiple_of(size) {
-            return format!("{}{unit}", us / size);
-        }
-    }
-    format!("{us}us")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use prefixd_net::duration::format_duration;
 
     #[test]
     fn parses_and_formats_durations() {
@@ -326,5 +291,7 @@ mod tests {
         assert!(non_negative("2147483648").is_err());
         assert!(non_negative("-1").is_err());
         assert_eq!(non_negative("64"), Ok(64));
+        assert_eq!(["200", "200ms", "0.2s"].map(milliseconds), [Ok(200), Ok(200), Ok(200)]);
+        assert!(milliseconds("-1").is_err() && milliseconds("25d").is_err());
     }
 }

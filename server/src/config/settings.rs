@@ -159,7 +159,7 @@ settings_table! {
         /// Weight with which a replica's reported pressure lowers its score; 0 to ignore pressure.
         pressure_weight: f32 = RankConfig::default().pressure_weight, parse::real(0.0..=1e6);
         /// Lookups with a positive slo.ttft_ms below this value prefer replicas with fresher entries; 0 to disable.
-        slo_tight_ttft_ms: i32 = RankConfig::default().slo_tight_ttft_ms, parse::non_negative;
+        slo_tight_ttft_ms: i32 = RankConfig::default().slo_tight_ttft_ms, parse::milliseconds;
         /// Strength of the preference for fresher entries (see --slo-tight-ttft-ms); 0 to disable.
         slo_tight_bias: f32 = RankConfig::default().slo_tight_bias, parse::real(0.0..=1e6);
         /// Minimum cache hit rate of a replica for a TENANT_HOT hint.

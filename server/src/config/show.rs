@@ -2,10 +2,10 @@
 
 use crate::config::Config;
 use crate::config::args::all_specs;
-use crate::config::parse::format_duration;
 use crate::config::raw::{RawSetting, Source};
 use crate::config::settings::BOOTSTRAP_MODES;
 use crate::config::table::SettingSpec;
+use prefixd_net::duration::format_duration;
 
 impl Config {
     /// Returns the configuration as TOML that `--config` accepts. Unset settings are comments. The settings of an

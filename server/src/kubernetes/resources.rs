@@ -1,11 +1,11 @@
 //! The custom resources of the group `inferencecache.io`, and their conversion to policies. Their schemas are in
 //! `deploy/statefulset/definitions`. Objects are watched untyped, so that a malformed object doesn't hide the others.
 
-use crate::config::parse::parse_duration;
 use kube::ResourceExt;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use prefixd_index::limits::{MAX_ID_BYTES, RESERVED_TENANT};
 use prefixd_index::policy::{PolicySet, TenantPolicy};
+use prefixd_net::duration::parse_duration;
 use prefixd_proto::policy::{self, PolicyError};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;

@@ -14,6 +14,7 @@ use futures::{StreamExt, TryStreamExt};
 use load::Load;
 use prefixd_client::Client;
 use prefixd_client::flags::{Target, with_next_step_for_own_tenants};
+use prefixd_net::duration::flag_in_seconds;
 use prefixd_proto::inferencecache as pb;
 use results::{CallResults, Results};
 use std::process::ExitCode;
@@ -41,7 +42,7 @@ Exit code: 0 if every call was answered; 1 if a call failed or no node was reach
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
 Examples:
-  prefixd bench lookup --seconds 30                           # maximum throughput of lookups
+  prefixd bench lookup --duration 30s                         # maximum throughput of lookups
   prefixd bench lookup --rate 5000                            # latency at 5000 lookups per second
   prefixd bench lookup --token-ids --blocks 2048              # prompts of 32,768 token ids
   prefixd bench mixed --rate 5000 --block-rate 100000 --json  # with reports at the same time
@@ -99,12 +100,12 @@ enum Workload {
 struct Common {
     #[command(flatten)]
     target: Target,
-    /// Duration of the measurement, in seconds
-    #[arg(long, value_name = "S", default_value_t = 10, value_parser = value_parser!(u64).range(1..=86_400))]
-    seconds: u64,
-    /// Warm-up time before the measurement, in seconds
-    #[arg(long, value_name = "S", default_value_t = 2, value_parser = value_parser!(u64).range(0..=3_600))]
-    warmup: u64,
+    /// Duration of the measurement
+    #[arg(long, alias = "seconds", default_value = "10s", value_parser = flag_in_seconds(Duration::from_secs(1)..=Duration::from_hours(24)))]
+    duration: Duration,
+    /// Warm-up time before the measurement
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = flag_in_seconds(Duration::ZERO..=Duration::from_hours(1)))]
+    warmup: Duration,
     /// Blocks per chain, of 16 tokens each
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = value_parser!(u64).range(2..=8_192))]
     blocks: u64,
@@ -305,9 +306,8 @@ impl Common {
     /// Creates the clients and the schedule for one kind of call.
     fn load(&self, connections: u16, rate: Option<f64>, in_flight: u16) -> Result<Load> {
         let clients = (0..connections).map(|_| self.target.client()).collect::<Result<_, _>>()?;
-        let warmup = Duration::from_secs(self.warmup);
-        let duration = Duration::from_secs(self.seconds);
-        Ok(Load { clients, schedule: Schedule { rate, in_flight, warmup, duration, seed: self.seed } })
+        let schedule = Schedule { rate, in_flight, warmup: self.warmup, duration: self.duration, seed: self.seed };
+        Ok(Load { clients, schedule })
     }
 }
 

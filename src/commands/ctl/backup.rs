@@ -115,7 +115,7 @@ impl<W> Download<W> {
     async fn start(args: &Args, mut node: AdminClient<Channel>, copy: W) -> Result<Self> {
         let parts = node.backup(BackupRequest {}).await?.into_inner();
         let bar = ProgressBar::new_spinner().with_style(ProgressStyle::with_template("{spinner} received {bytes}")?);
-        Ok(Self { parts, part: Cursor::default(), copy, timeout: args.timeout(), bar })
+        Ok(Self { parts, part: Cursor::default(), copy, timeout: args.timeout, bar })
     }
 }
 

@@ -3,6 +3,7 @@
 use crate::commands::ctl::Args;
 use crate::{print, table};
 use anyhow::{Result, anyhow};
+use prefixd_net::duration::format_duration;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{Entry, ListEntriesRequest};
 use prefixd_proto::json::{hex, tier_name};
@@ -40,9 +41,9 @@ struct EntryList {
 impl Entries {
     /// Reads the entries and prints them.
     pub(super) async fn run(&self, args: &Args, node: AdminClient<Channel>) -> Result<ExitCode> {
-        let read = tokio::time::timeout(args.timeout(), self.read(node)).await;
+        let read = tokio::time::timeout(args.timeout, self.read(node)).await;
         let mut list =
-            read.map_err(|_| anyhow!("the listing took more than {} seconds (--timeout)", args.timeout))??;
+            read.map_err(|_| anyhow!("the listing took more than {} (--timeout)", format_duration(args.timeout)))??;
         // The sort is stable, so the blocks of a chain stay together.
         list.entries.sort_by(|a, b| (&a.tenant, &a.model, &a.replica).cmp(&(&b.tenant, &b.model, &b.replica)));
         if args.json {

@@ -16,6 +16,7 @@ mod status;
 mod template;
 mod tenant;
 
+use crate::commands::help;
 use crate::commands::ports::Discovery;
 use crate::commands::router::ctl::engine::EngineArgs;
 use crate::commands::router::ctl::{compare, request};
@@ -27,7 +28,8 @@ use clap::Subcommand;
 use member::MemberCommand;
 use node_port::{NodePort, NodeTls};
 use policy::PolicyCommand;
-use prefixd_client::flags::Servers;
+use prefixd_client::flags::{Servers, TIMEOUTS};
+use prefixd_net::duration::{flag_in_seconds, format_duration};
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{DigestRequest, SweepRequest, SweepResponse};
 use prefixd_proto::call_failure::CallFailure;
@@ -42,6 +44,7 @@ use tonic::{Request, Status};
 
 /// Flags of `prefixd ctl`.
 #[derive(Debug, clap::Args)]
+#[command(help_template = help::template::<Command>("prefixd ctl", help::CTL_GROUPS))]
 pub struct Args {
     #[command(flatten)]
     servers: Servers,
@@ -53,15 +56,9 @@ pub struct Args {
     /// Print JSON
     #[arg(long, global = true)]
     json: bool,
-    /// Timeout in seconds; a backup or a restore times out only after this time without progress
-    #[arg(
-        long,
-        value_name = "SECONDS",
-        default_value_t = 60,
-        value_parser = clap::value_parser!(u64).range(1..=3_600),
-        global = true
-    )]
-    timeout: u64,
+    /// Timeout of the command; a backup or a restore times out only after this time without progress
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = flag_in_seconds(TIMEOUTS), global = true)]
+    timeout: Duration,
     #[command(subcommand)]
     command: Command,
 }
@@ -81,7 +78,7 @@ enum Command {
         #[arg(long, value_name = "INDEX")]
         at: Option<u64>,
     },
-    /// List, add, drain and remove engines, and send them commands
+    /// List, add, drain and remove the router's engines, and send them commands
     Engine(EngineArgs),
     /// Compare prefixd's routing with another policy on live traffic
     ///
@@ -186,7 +183,7 @@ pub async fn run(args: &Args) -> Result<ExitCode> {
     }
     let discovery = Discovery::with_servers(&args.servers, args.tls.config().map_err(usage)?)?;
     let port = NodePort::select(args.admin.as_deref(), discovery, args.tls.clone()).await?;
-    let node = port.connect(args.timeout()).await?;
+    let node = port.connect(args.timeout).await?;
     send(args, node).await.map_err(|error| match error.downcast_ref::<Status>() {
         Some(status) => anyhow!(describe_error(args, &port, status)),
         None => error,
@@ -205,8 +202,8 @@ async fn send(args: &Args, mut node: AdminClient<Channel>) -> Result<ExitCode> {
         }
         Command::Replicas { tenant, model } => replicas::run(args, node, tenant.as_deref(), model.as_deref()).await,
         Command::Entries(command) => command.run(args, node).await,
-        Command::Compare(command) => command.run(node, args.timeout(), args.json).await,
-        Command::Engine(command) => command.run(node, args.timeout(), args.json).await,
+        Command::Compare(command) => command.run(node, args.timeout, args.json).await,
+        Command::Engine(command) => command.run(node, args.timeout, args.json).await,
         Command::Request { id } => request::run(node, id, args.json).await,
         Command::Sweep => {
             let request = args.request(SweepRequest {});
@@ -230,14 +227,10 @@ async fn send(args: &Args, mut node: AdminClient<Channel>) -> Result<ExitCode> {
 }
 
 impl Args {
-    fn timeout(&self) -> Duration {
-        Duration::from_secs(self.timeout)
-    }
-
     /// Creates a request that tells the node its deadline.
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        request.set_timeout(self.timeout());
+        request.set_timeout(self.timeout);
         request
     }
 
@@ -254,11 +247,12 @@ impl Args {
 /// Describes a failed call, with advice where a flag may be missing.
 fn describe_error(args: &Args, port: &NodePort, status: &Status) -> String {
     let error = port.describe_error(status);
+    let timeout = format_duration(args.timeout);
     match CallFailure::from_status(status) {
         CallFailure::Deadline if args.command.changes_state() => {
-            format!("{error} (--timeout {}); the change may still take effect", args.timeout)
+            format!("{error} (--timeout {timeout}); the change may still take effect")
         }
-        CallFailure::Deadline => format!("{error} (--timeout {})", args.timeout),
+        CallFailure::Deadline => format!("{error} (--timeout {timeout})"),
         _ => error,
     }
 }

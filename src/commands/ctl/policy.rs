@@ -6,6 +6,7 @@ use crate::print::{self, pretty_json};
 use anyhow::{Context, Result};
 use clap::Subcommand;
 use prefixd_index::policy::PolicySet;
+use prefixd_net::duration::format_duration;
 use prefixd_net::error_chain;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{GetPolicyRequest, SetPolicyRequest};
@@ -71,7 +72,7 @@ fn with_durations(document: &str) -> Result<Value> {
     let policies = document.get_mut("policies").and_then(Value::as_array_mut).context("the node sent no policies")?;
     for policy in policies {
         let Some(ttl) = policy["evictionTTL"].as_u64().map(Duration::from_nanos) else { continue };
-        let text = parse::format_duration(ttl);
+        let text = format_duration(ttl);
         if parse::tenant_ttl(&text) == Ok(ttl) {
             policy["evictionTTL"] = text.into();
         }

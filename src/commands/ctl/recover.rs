@@ -4,6 +4,7 @@
 use crate::commands::ctl::Args;
 use crate::print;
 use anyhow::{Result, bail};
+use prefixd_net::duration::format_duration;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{RecoverRequest, StatusRequest, StatusResponse};
 use prefixd_proto::json::hex;
@@ -42,8 +43,8 @@ impl Recover {
         };
         let Some(restarted) = wait_for(args, &mut node, has_restarted).await else {
             bail!(
-                "the node isn't back after {} seconds; the recovery continues, see `prefixd ctl status`",
-                args.timeout
+                "the node isn't back after {}; the recovery continues, see `prefixd ctl status`",
+                format_duration(args.timeout)
             );
         };
         if restarted.cluster_id == old.cluster_id {
@@ -93,5 +94,5 @@ async fn wait_for(
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    tokio::time::timeout(args.timeout(), poll).await.ok()
+    tokio::time::timeout(args.timeout, poll).await.ok()
 }

@@ -5,6 +5,7 @@ use crate::commands::restore::describe_age;
 use crate::error::usage;
 use anyhow::{Context, Result, anyhow, bail};
 use indicatif::{ProgressBar, ProgressStyle};
+use prefixd_net::duration::format_duration;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::restore_plan::Counts;
 use prefixd_proto::admin::{RestorePlan, RestoreProgress, RestoreRequest};
@@ -88,11 +89,12 @@ async fn show_progress(args: &Args, mut responses: Streaming<RestoreProgress>) -
         ProgressBar::new_spinner().with_style(ProgressStyle::with_template("{spinner} sending and verifying {bytes}")?);
     let restoring = ProgressStyle::with_template("{bar} {human_pos} of {human_len} entries")?;
     let silent = |_| {
-        anyhow!("the node was silent for {} seconds; `prefixd ctl status` shows an unfinished restore", args.timeout)
+        let timeout = format_duration(args.timeout);
+        anyhow!("the node was silent for {timeout}; `prefixd ctl status` shows an unfinished restore")
     };
     let mut last = RestoreProgress::default();
     loop {
-        let progress = match tokio::time::timeout(args.timeout(), responses.message()).await.map_err(silent)? {
+        let progress = match tokio::time::timeout(args.timeout, responses.message()).await.map_err(silent)? {
             Ok(Some(progress)) => progress,
             Ok(None) => return Ok(last),
             Err(status) if status.source().is_some() => {

@@ -4,6 +4,7 @@ use crate::commands::ctl::{Args, format};
 use crate::table::{self, known};
 use anyhow::{Context, Result};
 use prefixd_index::TenantStatus;
+use prefixd_net::duration::format_duration;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{ChangeTenantRequest, ListTenantsRequest, TenantLimit};
 use prefixd_server::config::parse;
@@ -80,7 +81,7 @@ fn list_table(tenants: &[TenantStatus]) -> String {
             known(status.memory_bytes.map(format::bytes)),
             status.prefixes.to_string(),
             known(status.quota) + mark,
-            parse::format_duration(Duration::from_micros(status.ttl_us)),
+            format_duration(Duration::from_micros(status.ttl_us)),
             status.evicted_entries.to_string(),
         ]);
     }

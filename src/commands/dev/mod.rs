@@ -11,6 +11,7 @@ use crate::print;
 use anyhow::{Context, Result, anyhow, bail};
 use child::{Child, ExitReason, StopSignal};
 use plan::{Engine, Node};
+use prefixd_net::duration::flag_in_seconds;
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -66,9 +67,9 @@ pub struct Args {
     /// Directory for the data of all nodes
     #[arg(long, value_name = "DIR", default_value = "./prefixd-dev")]
     data_dir: PathBuf,
-    /// Seconds to wait for a node's graceful shutdown before killing the node
-    #[arg(long, value_name = "SECONDS", default_value_t = 15)]
-    stop_timeout_secs: u64,
+    /// Time to wait for a node's graceful shutdown before killing the node
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = flag_in_seconds(Duration::ZERO..=Duration::from_hours(1)))]
+    stop_timeout: Duration,
     /// Flags to pass to `prefixd serve` on every node
     #[arg(last = true, value_name = "SERVE FLAGS")]
     serve_flags: Vec<String>,
@@ -145,7 +146,7 @@ async fn run_cluster(
 ) -> Result<ExitCode> {
     let (nodes, engines) = prepare(&args).map_err(usage)?;
     print::text(&plan::table(&nodes));
-    let timeout = Duration::from_secs(args.stop_timeout_secs);
+    let timeout = args.stop_timeout;
     let stop_signals = StopSignals { nodes: StopSignal::new(timeout), engines: StopSignal::new(timeout) };
     let hint = plan::hint(&nodes, &engines);
     let mut processes = Vec::new();

@@ -25,7 +25,7 @@ fn start_with_engines(script: &str, stop_timeout_secs: u64, engines: u16) -> Clu
         engines,
         base_port: 1, // in use by no process; the scripts don't listen
         data_dir: dir.path().join("data"),
-        stop_timeout_secs,
+        stop_timeout: Duration::from_secs(stop_timeout_secs),
         serve_flags: Vec::new(),
     };
     let (signals, receiver) = mpsc::channel(4);
@@ -142,7 +142,7 @@ async fn rejects_a_port_in_use() {
         engines: 0,
         base_port,
         data_dir: dir.path().join("data"),
-        stop_timeout_secs: 1,
+        stop_timeout: Duration::from_secs(1),
         serve_flags: Vec::new(),
     };
     let (_signals, receiver) = mpsc::channel(1);
@@ -160,7 +160,7 @@ fn rejects_data_of_more_nodes() {
         engines: 0,
         base_port: 1, // in use by no process
         data_dir: dir.path().to_owned(),
-        stop_timeout_secs: 1,
+        stop_timeout: Duration::from_secs(1),
         serve_flags: Vec::new(),
     };
     let error = prefixd_net::error_chain(&*prepare(&args(1)).unwrap_err());

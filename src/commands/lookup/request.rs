@@ -10,6 +10,7 @@ use prefixd_client::flags::{Target, with_next_step};
 use prefixd_client::{ClientResponse, HashChain};
 use prefixd_proto::inferencecache as pb;
 use prefixd_proto::json::{self, Hash};
+use prefixd_server::config::parse;
 use std::num::NonZeroU16;
 use std::process::ExitCode;
 
@@ -75,8 +76,8 @@ pub struct Args {
     /// Number of tokens that --prefix-hash covers
     #[arg(long, value_name = "N", conflicts_with_all = ["blocks", "tokens", "hash_tokens", "text"])]
     prefix_tokens: Option<i32>,
-    /// Target for the time to first token (slo.ttft_ms), in milliseconds
-    #[arg(long, value_name = "MS")]
+    /// Target for the time to first token (slo.ttft_ms); a number without a unit is in milliseconds
+    #[arg(long, value_name = "DURATION", value_parser = parse::argument(parse::milliseconds))]
     ttft_ms: Option<i32>,
     /// Exit with code 1 unless the reason is PREFIX_MATCH
     #[arg(long)]

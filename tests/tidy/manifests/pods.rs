@@ -1,7 +1,7 @@
 //! Security settings, stop times, ports, probes and names of the pods and of what belongs to them.
 
 use super::{at, commands, items, kind_and_name, of_kind, rendered, text};
-use prefixd_server::config::parse::parse_duration;
+use prefixd_net::duration::parse_duration;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::process::{Child, Command, Stdio};

@@ -2,18 +2,18 @@
 //! learns about a commit while its disk is still writing later entries. This is the leader's end of the stream; the
 //! follower's end is in [`crate::node::peer_server`].
 //!
-//! If the first request has no entries, it is a heartbeat or probe, and is sent as a single call on another
+//! If the first request has no entries, it is usually a heartbeat or probe, and is sent as a single call on another
 //! connection.
 
 use crate::consensus::peer_link::{PeerLink, append_to_wire};
 use crate::transport::channels::Purpose;
 use crate::types::{LogId, TypeConfig};
 use futures::{Stream, StreamExt, stream};
-use openraft::OptionalSend;
 use openraft::base::BoxStream;
 use openraft::error::RPCError;
-use openraft::network::{RPCOption, stream_append_sequential};
+use openraft::network::RPCOption;
 use openraft::raft::{AppendEntriesRequest, AppendResult};
+use openraft::{OptionalSend, RaftNetworkV2};
 use prefixd_proto::node as wire;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -74,10 +74,34 @@ where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
 {
     let Some(first) = requests.next().await else { return Ok(stream::empty().boxed()) };
-    if first.entries.is_empty() {
-        // The answers end after this request, and the rest of `requests` is not sent.
-        return stream_append_sequential(link, stream::iter([first]), option).await;
+    if !first.entries.is_empty() {
+        return open_session(link, first, requests).await;
     }
+    let answer = link.append_entries(first, option).await;
+    if !matches!(answer, Ok(Ok(_))) {
+        return Ok(stream::iter([answer]).boxed());
+    }
+    // A stream of entries can begin with an empty request too, which announces a commit. If the answers ended here,
+    // openraft would open that stream again and again, and the requests would keep the followers from electing a leader.
+    let later_answers = async move {
+        let Some(second) = requests.next().await else { return stream::empty().boxed() };
+        match open_session(link, second, requests).await {
+            Ok(answers) => answers,
+            Err(error) => stream::iter([Err(error)]).boxed(),
+        }
+    };
+    Ok(stream::iter([answer]).chain(stream::once(later_answers).flatten()).boxed())
+}
+
+/// Sends `first` and then `requests` in one streaming call, and returns the answers.
+async fn open_session<'s, S>(
+    link: &'s mut PeerLink,
+    first: AppendEntriesRequest<TypeConfig>,
+    requests: S,
+) -> AnswerStreamResult<'s>
+where
+    S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+{
     let (to_peer, outgoing) = mpsc::channel(MAX_IN_FLIGHT);
     let message = append_to_wire(&link.network.me, link.target, &first)?;
     let timeout = link.append_timeout(&message);

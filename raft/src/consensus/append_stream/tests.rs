@@ -7,7 +7,7 @@ use crate::transport::channels::Dialer;
 use crate::transport::peer_identity::PeerIdentity;
 use crate::types::{Entry, MemberNode, Payload, RaftVote, log_id};
 use crate::write::error::{ProposeError, SubmitError};
-use openraft::{RaftNetworkFactory, RaftNetworkV2};
+use openraft::RaftNetworkFactory;
 use prefixd_index::command::Command;
 use prefixd_storage::{LogPos, SnapshotStore};
 use std::net::TcpListener;
@@ -82,6 +82,19 @@ async fn checks_the_header_of_each_streamed_request() {
     if let Err(status) = received.message().await {
         assert_eq!(status.code(), Code::FailedPrecondition);
     }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_continues_after_an_empty_first_request() {
+    let disk = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let (node, addr) = alone(&disk).await;
+    let own = node.inner.context.raft_identity().unwrap();
+    let mut link = link(me(own.cluster_id), own.node_id, addr, &dir).await;
+    let empty = AppendEntriesRequest { entries: Vec::new(), ..rpc(node.status().term + 100, 0) };
+    let received = answers(&mut link, vec![empty; 3]).await;
+    assert!(matches!(&received[..], [Ok(Ok(_)), Ok(Ok(_)), Ok(Ok(_))]), "{received:?}");
     node.stop().await;
 }
 

@@ -5,7 +5,7 @@ use crate::config::{BootstrapMode, Peer};
 use crate::membership::admin_changes::ChangeRequest;
 use crate::membership::admin_forwarding::Origin;
 use crate::membership::raft_metrics::is_changing;
-use crate::simulation::executor::{chance, pause_ms, pick, random_in, wait_until};
+use crate::simulation::executor::{chance, pause_ms, pick, random_in};
 use crate::simulation::hosts::{self, Flags, Host};
 use crate::simulation::process::{self, Process};
 use crate::simulation::world::{count, world};
@@ -15,11 +15,13 @@ use openraft::Instant as _;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 /// Interval at which the operator looks at the cluster.
 pub(super) const PAUSE: Duration = Duration::from_millis(400);
+/// Time without a complete cluster after which the operator tries a recovery.
+const PATIENCE: Duration = Duration::from_secs(10);
 
 /// The value of `--members`.
 pub(super) fn wanted_members() -> Vec<Peer> {
@@ -57,8 +59,9 @@ pub(super) fn is_complete() -> bool {
     process::members().iter().any(has_these_members)
 }
 
-pub(super) async fn wait_until_complete() {
-    wait_until(PAUSE, is_complete).await;
+/// Waits until the cluster is complete, and recovers it if necessary.
+pub(super) async fn restore_cluster() {
+    repeat_until_complete(&[]).await;
 }
 
 /// Describes all hosts in use, for the message of a violated invariant.
@@ -73,8 +76,9 @@ pub(super) fn describe_hosts() -> String {
     text
 }
 
-/// Sends commands to random members until the cluster is complete.
+/// Sends commands to random members until the cluster is complete. If that takes long, also tries recoveries.
 async fn repeat_until_complete(requests: &[ChangeRequest]) {
+    let began = Instant::now();
     while !is_complete() {
         for request in requests.iter().cloned() {
             let Some(process) = process::random_member() else { continue };
@@ -83,6 +87,9 @@ async fn repeat_until_complete(requests: &[ChangeRequest]) {
             process.run(async move { membership.change_membership(request, Origin::Operator, timeout).await }).await;
         }
         sleep(PAUSE).await;
+        if began.elapsed() > PATIENCE {
+            recoveries::try_to_recover().await;
+        }
     }
 }
 
@@ -92,7 +99,7 @@ async fn add_host(host: &Rc<Host>) {
     update_flags();
     process::start(host);
     if world().conditions.get().lists_members {
-        wait_until_complete().await;
+        restore_cluster().await;
         count("a node is added by --members", host.number, (0, 0));
     } else {
         let Peer { name, addr } = host.peer();
@@ -106,12 +113,13 @@ async fn remove_host(host: &Host) {
     update_flags();
     if world().conditions.get().lists_members {
         process::crash(host);
-        wait_until_complete().await;
+        restore_cluster().await;
         count("a node is removed by --members", host.number, (0, 0));
     } else if chance(0.5) {
         process::crash(host);
         let disk_id = format!("{:016x}", host.node_id().unwrap());
-        repeat_until_complete(&[ChangeRequest::Remove(disk_id)]).await;
+        // An earlier disk of the host may still be a member too.
+        repeat_until_complete(&[ChangeRequest::Remove(disk_id), ChangeRequest::Remove(host.peer().name)]).await;
         count("a stopped node is removed", host.number, (0, 0));
     } else {
         repeat_until_complete(&[ChangeRequest::Remove(host.peer().name)]).await;
@@ -126,15 +134,15 @@ async fn replace_disk(host: &Rc<Host>) {
     process::lose_disk(host);
     pause_ms(0..=3_000).await;
     process::start(host);
-    wait_until_complete().await;
+    restore_cluster().await;
     count("a lost disk is replaced", host.number, (0, 0));
 }
 
 /// Acts at random until `stopping` is cancelled, and finishes the last action.
 pub(super) async fn run(stopping: CancellationToken) {
     loop {
-        recoveries::restore_cluster().await;
         pause_ms(500..=4_000).await;
+        restore_cluster().await;
         if stopping.is_cancelled() {
             return;
         }

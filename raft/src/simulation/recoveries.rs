@@ -20,12 +20,10 @@ use prefixd_proto::admin::RecoverRequest;
 use prefixd_storage::log::{STORE_FILE_NAME, WITNESS_FILE_NAME};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 /// Longest time until all nodes are voters, from the end of the faults.
 const REJOIN_LIMIT: Duration = Duration::from_secs(120);
-/// Time without a complete cluster after which the operator tries a recovery.
-const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Recovers the released data directory of a process. Sometimes the process dies before the last steps.
 pub(super) async fn recover_data_dir(process: &Process, lost_voters: &[String]) {
@@ -120,8 +118,8 @@ fn end_accident() {
 pub(super) async fn recover_after_accident(ends_accident: bool) {
     let Some(survivor) = process::random_member() else { return };
     let mut lost = cause_accident(&survivor.host, operator::is_complete());
-    let voters = survivor.node().unwrap().inner.context.other_voters().unwrap_or_default();
-    lost.retain(|name| voters.values().any(|voter| voter.name == *name));
+    let voters = other_voter_names(&survivor);
+    lost.retain(|name| voters.contains(name));
     pause_ms(500..=3_000).await;
     request_recovery(&survivor, RecoverRequest { lost, confirmed: true }).await;
     pause_ms(500..=15_000).await;
@@ -130,15 +128,18 @@ pub(super) async fn recover_after_accident(ends_accident: bool) {
     }
 }
 
-/// Waits until the cluster is complete. If that takes long, the operator requests recoveries without declaring any node
-/// lost. A node allows one only if too many disks are destroyed or outdated.
-pub(super) async fn restore_cluster() {
-    let began = Instant::now();
-    while !operator::is_complete() {
-        sleep(PAUSE).await;
-        let Some(process) = process::random_member().filter(|_| began.elapsed() > PATIENCE) else { continue };
-        request_recovery(&process, RecoverRequest { lost: Vec::new(), confirmed: true }).await;
-    }
+/// Requests a recovery from a random member, and declares only the removed hosts lost. The node allows the recovery only
+/// if too many disks are destroyed or outdated.
+pub(super) async fn try_to_recover() {
+    let Some(process) = process::random_member() else { return };
+    let mut lost = other_voter_names(&process);
+    lost.retain(|name| hosts::in_use().iter().all(|host| host.peer().name != *name));
+    request_recovery(&process, RecoverRequest { lost, confirmed: true }).await;
+}
+
+fn other_voter_names(process: &Process) -> Vec<String> {
+    let voters = process.node().unwrap().inner.context.other_voters().unwrap_or_default();
+    voters.into_values().map(|voter| voter.name).collect()
 }
 
 async fn recoveries() {
@@ -156,7 +157,7 @@ async fn recoveries() {
     let latest = hosts::clusters().pop_last();
     let accepts_writes = async {
         loop {
-            restore_cluster().await;
+            operator::restore_cluster().await;
             let process = process::random_member().unwrap();
             if clients::send(&process, 0, Operation::Add(vec![0])).await {
                 return process.cluster_id();

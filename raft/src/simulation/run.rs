@@ -8,7 +8,7 @@ use crate::simulation::executor::{self, chance, pause_ms, pick, wait_until};
 use crate::simulation::operator::{self, PAUSE};
 use crate::simulation::process::{self, Process};
 use crate::simulation::world::{Conditions, Invariant, Outcome, RunOptions, World, check, world};
-use crate::simulation::{faults, hosts, policy_changes, recoveries};
+use crate::simulation::{faults, hosts, policy_changes};
 use std::fmt;
 use std::rc::Rc;
 use std::time::Duration;
@@ -110,7 +110,7 @@ async fn wait_until_all_agree(has_operator: bool) {
     for host in hosts::in_use() {
         loop {
             if has_operator {
-                recoveries::restore_cluster().await;
+                operator::restore_cluster().await;
             }
             if let Some(process) = host.member().filter(|_| operator::is_complete())
                 && clients::send(&process, host.number % CLIENTS, Operation::Add(vec![0])).await

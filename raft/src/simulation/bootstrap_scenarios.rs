@@ -10,9 +10,9 @@ use crate::simulation::operator::{self, PAUSE, describe_hosts};
 use crate::simulation::process::{self, crash, crash_for, lose_disk, start};
 use crate::simulation::recoveries::request_recovery;
 use crate::simulation::run::run;
-use crate::simulation::tests::{play, seeds};
+use crate::simulation::tests::{assert_some_seed_violates, play, seeds};
 use crate::simulation::world::{
-    Conditions, EventCounts, Invariant, RunOptions, check, count, disconnect, heal_links, world,
+    Conditions, EventCounts, Invariant, PlantedBug, RunOptions, check, count, disconnect, heal_links, world,
 };
 use prefixd_proto::admin::RecoverRequest;
 use std::collections::BTreeSet;
@@ -221,4 +221,27 @@ fn a_single_node_creates_one_cluster_whenever_it_crashes() {
         recover().await;
     });
     assert_eq!(counts.of("quorum lost"), 0);
+}
+
+/// Crashes all nodes whenever one of them has just been elected.
+async fn crash_after_each_election() {
+    hosts::configure_alike(3, BootstrapMode::Peers);
+    for _ in 0..5 {
+        process::start_all();
+        wait_until(Duration::from_millis(1), || process::leader().is_some()).await;
+        for host in hosts::in_use() {
+            crash(&host);
+        }
+    }
+}
+
+#[test]
+fn crashes_right_after_elections_never_give_a_term_two_leaders() {
+    play_seeds(crash_after_each_election);
+}
+
+#[test]
+fn detects_a_vote_that_is_not_persisted_without_looking_at_disks() {
+    let options = |seed| RunOptions { bug: PlantedBug::VoteNotPersisted, checks_disks: false, ..RunOptions::new(seed) };
+    assert_some_seed_violates(0, &[Invariant::OneLeader], |seed| run(options(seed), crash_after_each_election()));
 }

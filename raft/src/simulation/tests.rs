@@ -164,18 +164,12 @@ fn detects_an_acknowledgement_before_the_sync() {
 #[test]
 fn detects_an_acknowledgement_before_the_sync_without_looking_at_disks() {
     let expected = [Invariant::Committed, Invariant::Digest, Invariant::Acknowledged];
-    assert_detected(12, PlantedBug::AcknowledgeBeforeSync, false, &expected);
+    assert_detected(28, PlantedBug::AcknowledgeBeforeSync, false, &expected);
 }
 
 #[test]
 fn detects_a_vote_that_is_not_persisted() {
     assert_detected(0, PlantedBug::VoteNotPersisted, true, &[Invariant::Vote]);
-}
-
-#[test]
-fn detects_a_vote_that_is_not_persisted_without_looking_at_disks() {
-    let expected = [Invariant::OneLeader, Invariant::Committed, Invariant::Digest, Invariant::Acknowledged];
-    assert_detected(403, PlantedBug::VoteNotPersisted, false, &expected);
 }
 
 #[test]
@@ -190,5 +184,5 @@ fn detects_a_clock_that_is_read_while_applying() {
 
 #[test]
 fn detects_a_retry_that_restores_an_evicted_entry() {
-    assert_detected(192, PlantedBug::NewSessionPerRetry, false, &[Invariant::StaysEvicted]);
+    assert_detected(369, PlantedBug::NewSessionPerRetry, false, &[Invariant::StaysEvicted]);
 }

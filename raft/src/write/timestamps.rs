@@ -2,10 +2,12 @@
 //! voters, so that a slow clock, or a cluster that was stopped for an hour, catches up at once, and a fast clock
 //! doesn't move the cluster ahead.
 
+use crate::config::Peer;
 use crate::context::Context;
 use crate::runtime::{micros, wall_us};
 use crate::state::cluster_clock::{ClusterTimeSource, median_wall_us};
 use futures::StreamExt;
+use std::collections::BTreeMap;
 use tokio::sync::Mutex;
 
 /// Creates timestamps. The lock is held while the voters are asked, so that no timestamp precedes their answer.
@@ -43,12 +45,19 @@ impl Timestamps {
     }
 }
 
+/// The nodes of the other voters by name. While a new disk replaces a lost disk, one node is two voters, but its clock
+/// must count only once.
+fn other_nodes(other_voters: BTreeMap<u64, Peer>, own_name: &str) -> BTreeMap<String, Peer> {
+    let others = other_voters.into_values().filter(|voter| voter.name != own_name);
+    others.map(|voter| (voter.name.clone(), voter)).collect()
+}
+
 /// Median wall clock of the voters that answer, including this node; `None` if fewer than a quorum answer.
 async fn median_wall_clock(context: &Context) -> Option<u64> {
     if let Some(median_us) = recent_median(context) {
         return Some(median_us);
     }
-    let others = context.other_voters()?;
+    let others = other_nodes(context.other_voters()?, &context.config.node_name);
     let voters = others.len() + 1;
     let answers: Vec<_> = context.peers.ask_all(others).collect().await;
     let answered = answers.into_iter().filter_map(|(_, answer)| answer.ok());
@@ -57,7 +66,7 @@ async fn median_wall_clock(context: &Context) -> Option<u64> {
 
 /// Estimates the median from the recent statuses and their ages; `None` if they don't cover a quorum.
 fn recent_median(context: &Context) -> Option<u64> {
-    let others = context.other_voters()?;
+    let others = other_nodes(context.other_voters()?, &context.config.node_name);
     let recent = others.values().filter_map(|peer| context.peers.recent(peer));
     let estimated = recent.map(|sample| sample.status.wall_us.saturating_add(micros(sample.received_at.elapsed())));
     median_with_own_clock(estimated.collect(), others.len() + 1)
@@ -66,4 +75,16 @@ fn recent_median(context: &Context) -> Option<u64> {
 fn median_with_own_clock(mut clocks_us: Vec<u64>, voters: usize) -> Option<u64> {
     clocks_us.push(wall_us());
     median_wall_us(&clocks_us, voters)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_whose_disk_is_being_replaced_has_one_clock() {
+        let peer = |name: &str| Peer { name: name.into(), addr: format!("{name}:9091") };
+        let voters = BTreeMap::from([(1, peer("own")), (2, peer("b")), (3, peer("b")), (4, peer("c"))]);
+        assert_eq!(Vec::from_iter(other_nodes(voters, "own").into_keys()), ["b", "c"]);
+    }
 }

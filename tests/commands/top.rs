@@ -45,7 +45,9 @@ async fn with_a_ca_top_sends_its_token_without_tls_only_to_a_loopback_address() 
     let files = TestFiles::new();
     let ca_file = files.write("ca", &TestCa::new().pem());
     let token_file = files.write("token", "secret\n");
-    let server = Server::start_with(&[("controller_token_file", &token_file)]).await;
+    let policy_token_file = files.write("policy-token", "other\n");
+    let server =
+        Server::start_with(&[("controller_token_file", &token_file), ("policy_token_file", &policy_token_file)]).await;
     // Linux connects 0.0.0.0 to this machine, although it is not a loopback address.
     for (host, is_answered) in [("127.0.0.1", true), ("0.0.0.0", false)] {
         let address = format!("{host}:{}", server.bound.internal.port());

@@ -77,6 +77,18 @@ impl Discovery {
         Ok(Some(Self::new(configs)))
     }
 
+    /// For a command whose CA may be meant for any of the ports. Tries a plain connection first, and `tls` last.
+    pub(crate) fn with_optional_tls(mut self, tls: Option<Arc<rustls::ClientConfig>>) -> Self {
+        let from_environment = self.configs[0].clone();
+        if from_environment.tls.is_some() {
+            self.configs.insert(0, ClientConfig { tls: None, ..from_environment.clone() });
+        }
+        if tls.is_some() {
+            self.configs.push(ClientConfig { tls, ..from_environment });
+        }
+        self
+    }
+
     /// Returns the address of a port, and all ports, of the first node that answers. `name` is the port's name in
     /// errors, and `flag` the flag that gives its address directly.
     pub(crate) async fn find(

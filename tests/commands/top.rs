@@ -37,7 +37,29 @@ async fn top_trusts_the_ca_of_the_other_clients() {
     assert!(output.succeeded, "{}", output.text());
     prefixd_with(&[("PREFIXD_CLIENT_TLS_CA", &other_ca_file)], &top).await.assert_refused(&["certificate"]);
     prefixd(&top).await.assert_refused(&["--tls-ca"]);
+
+    // The gRPC port, which names the internal port, has no TLS.
+    let servers = format!("localhost:{}", server.bound.grpc.port());
+    let top = ["top", "--once", "--server", &servers];
+    let output = prefixd_with(&[("PREFIXD_CLIENT_TLS_CA", &ca_file)], &top).await;
+    assert!(output.succeeded, "{}", output.text());
     server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn top_sends_no_plain_request_after_a_failed_handshake() {
+    let files = TestFiles::new();
+    let ca_file = files.write("ca", &TestCa::new().pem());
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let closes_first_connection = tokio::task::spawn_blocking(move || {
+        drop(listener.accept().unwrap());
+        listener
+    });
+    prefixd(&["top", "--once", "--internal", &address, "--tls-ca", &ca_file]).await.assert_refused(&["can't connect"]);
+    let listener = closes_first_connection.await.unwrap();
+    listener.set_nonblocking(true).unwrap();
+    assert!(listener.accept().is_err(), "top has connected again");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -54,7 +54,7 @@ impl Servers {
 pub struct Target {
     #[command(flatten)]
     servers: Servers,
-    /// Timeout of a call including all retries [default: 2s for reads, 15s for writes]
+    /// Timeout of a call including all retries; a number without a unit is in seconds [default: 2s for reads, 15s for writes]
     #[arg(long, value_name = "DURATION", value_parser = duration::flag_in_seconds(TIMEOUTS))]
     timeout: Option<Duration>,
     /// The same as --timeout, but a number without a unit is in milliseconds

@@ -56,7 +56,8 @@ pub struct Args {
     /// Print JSON
     #[arg(long, global = true)]
     json: bool,
-    /// Timeout of the command; a backup or a restore times out only after this time without progress
+    /// Timeout of the call, in seconds unless it has a unit; a backup or a restore times out only after this time
+    /// without progress
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = flag_in_seconds(TIMEOUTS), global = true)]
     timeout: Duration,
     #[command(subcommand)]

@@ -84,9 +84,11 @@ impl Source {
             .map_err(usage)?;
         let token_file = FlagFile::optional("token-file", args.token_file.as_ref());
         let token = token_file.as_ref().map(read_first_token).transpose().map_err(usage)?;
-        let addresses = match (&args.internal, Discovery::with_servers(&args.servers, tls.clone())?) {
+        let discovery = Discovery::with_servers(&args.servers, None)?;
+        let addresses = match (&args.internal, discovery) {
             (Some(address), _) => vec![address.clone()],
             (None, Some(discovery)) => {
+                let discovery = discovery.with_optional_tls(tls.clone());
                 let (address, _) =
                     discovery.find("internal port", "--internal", |ports| ports.internal.clone()).await?;
                 vec![address]
@@ -123,11 +125,10 @@ impl Source {
             Ok(response) => response,
             Err(HttpError::Refused) => return Ok(None),
             Err(error @ HttpError::Invalid(_)) if !self.has_ca => bail!("{error}\nA port with TLS needs --tls-ca."),
-            Err(error @ HttpError::Connect(_)) if self.has_ca && self.exposes_token(&plain_url) => {
-                bail!(
-                    "{error}\nWith --tls-ca or PREFIXD_CLIENT_TLS_CA, the token goes to another machine only with TLS."
-                )
-            }
+            Err(error) if lacks_tls(&error) => bail!(
+                "this port has no TLS\nWith --tls-ca or PREFIXD_CLIENT_TLS_CA, the token goes to another machine only \
+                 with TLS. Start the node with --internal-tls-cert-file, or run this command on the node's machine."
+            ),
             Err(error) => return Err(error.into()),
         };
         let reason = String::from_utf8_lossy(body.trim_ascii());
@@ -141,25 +142,24 @@ impl Source {
         }
     }
 
-    /// Requests the overview. The internal port often has no TLS although the gRPC port has, so a failed handshake is
-    /// followed by a plain request, unless that request would expose the token.
+    /// Requests the overview. The internal port often has no TLS although the gRPC port has. It then gets a plain
+    /// request, unless that request would send the token over a network.
     async fn get(&self, plain_url: &BaseUrl, tls_url: &BaseUrl) -> Result<HttpResponse, HttpError> {
         let send = |url| self.client.get(url, "/overview").authorization(self.authorization.as_deref()).send(TIMEOUT);
         if !self.has_ca {
             return send(plain_url).await;
         }
+        let exposes_token = self.authorization.is_some() && !plain_url.is_loopback();
         match send(tls_url).await {
-            Err(tls_error @ HttpError::Connect(_)) if !self.exposes_token(plain_url) => {
-                send(plain_url).await.map_err(|_| tls_error)
-            }
+            Err(error) if lacks_tls(&error) && !exposes_token => send(plain_url).await,
             result => result,
         }
     }
+}
 
-    /// True if a request without TLS would send the token over a network.
-    fn exposes_token(&self, url: &BaseUrl) -> bool {
-        self.authorization.is_some() && !url.is_loopback()
-    }
+/// True if the server has answered a TLS handshake with another protocol.
+fn lacks_tls(error: &HttpError) -> bool {
+    matches!(error, HttpError::Connect(_)) && error.to_string().contains("corrupt message")
 }
 
 /// Returns the first line of a token file that is neither empty nor a comment.

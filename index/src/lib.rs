@@ -56,3 +56,4 @@ pub use lookup::tenants::TenantStatus;
 pub use lookup::view::{ClusterEpoch, View};
 pub use prefixd_fingerprint as fingerprint;
 pub use snapshot::{LoadError, RecordDigest, SnapshotAborted, SnapshotInfo, SnapshotRecord, SnapshotSlice};
+pub use store::memory::disable_huge_pages_in;

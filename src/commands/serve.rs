@@ -8,6 +8,7 @@ use clap::{ArgMatches, Command};
 use prefixd_net::error_chain;
 use prefixd_routing_service::settings::{RouterSettings, SETTINGS as ROUTER_SETTINGS};
 use prefixd_server::config::{Config, LogFormat, ServeArgs};
+use prefixd_server::startup::heap;
 use prefixd_server::startup::host::StartExtension;
 use prefixd_server::startup::listeners::BoundAddrs;
 use prefixd_server::startup::local_models;
@@ -70,6 +71,9 @@ pub(super) async fn run(Args(args): Args) -> Result<ExitCode> {
     let settings = &config.settings;
     let endpoint = settings.otlp_endpoint.as_deref();
     let telemetry = Telemetry::start(settings.log_format, &settings.log_level, endpoint, &config.node_name)?;
+    if let Err(error) = heap::disable_huge_pages() {
+        tracing::debug!(%error, "can't disable transparent huge pages for the heap");
+    }
     if let Some(finding) = router.missing_frontend() {
         tracing::warn!("{finding}");
     }

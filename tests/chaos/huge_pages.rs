@@ -49,6 +49,21 @@ async fn the_index_takes_little_more_than_its_size() {
     assert!(growth_mib < 2 * 64, "64 MiB of index took {growth_mib} MiB");
 }
 
+/// The kernel takes an hour to fill released ranges of the heap, so this test checks the advice that prevents it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_heap_of_a_node_uses_no_huge_pages() {
+    let mut cluster = Cluster::new(1, &[]);
+    cluster.nodes[0].env.extend(variables_for_huge_pages());
+    cluster.start().await;
+    let smaps = std::fs::read_to_string(format!("/proc/{}/smaps", cluster.nodes[0].process_id().unwrap())).unwrap();
+    let sizes_kib =
+        smaps.lines().filter_map(|line| line.strip_prefix("Size:")?.strip_suffix("kB")?.trim().parse::<u64>().ok());
+    let flags = smaps.lines().filter_map(|line| line.strip_prefix("VmFlags:"));
+    // The heap is the largest mapping. proc_pid_smaps(5) lists the flags.
+    let (_, heap_flags) = sizes_kib.zip(flags).max().unwrap();
+    assert!(!heap_flags.contains(" hg"), "the heap may use huge pages: {heap_flags}");
+}
+
 #[tokio::test]
 async fn a_sidecar_uses_no_huge_pages() {
     let engine = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -3,6 +3,7 @@
 
 pub mod allocator_env;
 mod handover;
+pub mod heap;
 pub mod host;
 pub mod listeners;
 pub mod local_models;

@@ -1,7 +1,7 @@
 //! Disks that run out of space under traffic: below the configured reserve, and full to the last byte. Lookups never
 //! fail, nothing acknowledged is lost, and writes resume without a restart once there is space.
 
-use prefixd_harness::cluster::Cluster;
+use prefixd_harness::cluster::{Cluster, Node};
 use prefixd_harness::command_line::ctl;
 use prefixd_harness::durations::Durations;
 use prefixd_harness::http::metric;
@@ -10,11 +10,13 @@ use prefixd_harness::producer::Producer;
 use prefixd_harness::small_disks::SmallDisks;
 use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
 use prefixd_proto::admin::StatusResponse;
+use std::ops::RangeFrom;
 use std::time::Instant;
 use tonic::Code;
 
 const NODES: usize = 3;
 const LOG_FAILED: &str = "the disk is full:";
+const CHAINS_PER_LARGE_REPORT: usize = 256;
 
 #[derive(Copy, Clone, Debug, PartialEq)]
 enum Affected {
@@ -43,6 +45,18 @@ async fn wait_healthy(cluster: &Cluster, traffic: &Traffic) {
     for i in 0..NODES {
         cluster.wait_status(i, "no problem", |s| s.ready && s.unready_reason.is_empty()).await;
     }
+}
+
+/// Sends a large report of new chains, which a node with a full disk may refuse. A log allocates 256 KiB ahead and fails
+/// only after it has used them, which takes the traffic alone more than a minute on a busy machine.
+async fn send_large_report(node: &Node, unused_chains: &mut RangeFrom<u64>) {
+    let producer = Producer::new(NODES);
+    let mut update = producer.update(0);
+    update.prefixes.clear();
+    for chain in unused_chains.take(CHAINS_PER_LARGE_REPORT) {
+        update.prefixes.extend(producer.update(chain).prefixes);
+    }
+    _ = node.client().report_cache_state(tokio_stream::once(update)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -112,15 +126,18 @@ async fn survives_a_full_disk_without_a_restart() {
     cluster.start().await;
     let traffic = Traffic::start(&cluster).allow_resource_exhausted();
     let (mut until_writes, total) = (Durations::default(), rounds(1, 10));
+    let mut unused_chains = 0..;
     for affected in (0..total).flat_map(|_| AFFECTED) {
         wait_healthy(&cluster, &traffic).await;
-        let (full, others) = affected.nodes(cluster.leader().await);
+        let leader = cluster.leader().await;
+        let (full, others) = affected.nodes(leader);
         let failures = || cluster.nodes.iter().map(|node| node.log_count(LOG_FAILED)).collect::<Vec<_>>();
         let before = failures();
         full.iter().for_each(|node| disks.fill(*node, 0));
         // Once a quorum of logs has failed there are no writes, and the last log doesn't grow any more.
         let expected = full.len().min(NODES - 1);
         let attempt = async || {
+            send_large_report(&cluster.nodes[leader], &mut unused_chains).await;
             let failed = failures().iter().zip(&before).filter(|(now, before)| now > before).count();
             // The nodes free some space by themselves.
             full.iter().for_each(|node| disks.fill_again(*node));

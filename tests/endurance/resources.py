@@ -1,6 +1,7 @@
 """The resources that a process uses, and the limits above which it has a leak."""
 
 import collections
+import mmap
 import pathlib
 import statistics
 
@@ -46,9 +47,11 @@ def measure(process):
 def chunk_bytes(pid):
     """Returns the size of the index's chunks: aligned mappings with advice on huge pages, whose memory is reserved.
 
-    The mappings of the allocator have the flag `nr`, for "not reserved". proc_pid_smaps(5) lists the flags.
+    The mappings of the allocator have the flag `nr`, for "not reserved". The stack of a thread can have the size, the
+    alignment and the flags of a chunk, but follows a guard page. proc_pid_smaps(5) lists the flags.
     """
     total = 0
+    guard_page_end = None
     with open(f"/proc/{pid}/smaps") as mappings:
         for line in mappings:
             first, *flags = line.split()
@@ -57,8 +60,11 @@ def chunk_bytes(pid):
             elif first == "VmFlags:":
                 is_aligned = start % CHUNK_BYTES == 0 and end % CHUNK_BYTES == 0
                 has_advice = "hg" in flags or "nh" in flags
-                if is_aligned and has_advice and "nr" not in flags:
+                is_stack = start == guard_page_end
+                if is_aligned and has_advice and "nr" not in flags and not is_stack:
                     total += end - start
+                if end - start == mmap.PAGESIZE and "rd" not in flags:
+                    guard_page_end = end
     return total
 
 

@@ -100,11 +100,12 @@ async fn wait_verdict(cluster: &Cluster, diverged: Option<usize>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_diverged_leader_is_named_until_it_restarts() {
+async fn a_diverged_leader_resigns_and_is_named_until_it_restarts() {
     let mut cluster = start().await;
-    diverge(&cluster, 0).await;
     make_leader(&cluster, 0).await;
+    diverge(&cluster, 0).await;
     wait_verdict(&cluster, Some(0)).await;
+    cluster.wait("another leader", async || (cluster.leader().await != 0).then_some(()).ok_or("n0 leads")).await;
 
     cluster.nodes[0].stop_cleanly().await;
     cluster.start().await;
@@ -121,8 +122,8 @@ async fn a_diverged_leader_is_named_until_it_restarts() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_diverged_follower_is_named_until_the_next_equal_audit() {
     let cluster = start().await;
-    diverge(&cluster, 2).await;
     make_leader(&cluster, 0).await;
+    diverge(&cluster, 2).await;
     wait_verdict(&cluster, Some(2)).await;
     cluster.wait_log("diverged", 3).await;
 

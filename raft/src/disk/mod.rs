@@ -4,7 +4,7 @@
 //!
 //! 1. When the free space falls below the reserve ([`space_monitor`]), the node rejects reports with
 //!    `RESOURCE_EXHAUSTED` and accepts no log entries, but still votes. A leader hands over to a voter that has space
-//!    ([`leader_handoff`]). The other nodes go on writing as long as a quorum has space.
+//!    ([`crate::health::leader_handoff`]). The other nodes go on writing as long as a quorum has space.
 //! 2. If a write of the log finds the disk full nevertheless, Raft stops, so the node no longer votes.
 //!    [`log_recovery`] reopens the log once there is space, and starts Raft over the same index. A node that starts on
 //!    a full disk waits likewise ([`deferred_open`]). A snapshot that fails is retried.
@@ -18,7 +18,6 @@
 pub(crate) mod deferred_open;
 pub(crate) mod directory_monitor;
 pub(crate) mod error;
-pub(crate) mod leader_handoff;
 pub(crate) mod log_callbacks;
 pub(crate) mod log_recovery;
 pub(crate) mod open;

@@ -1,7 +1,8 @@
 //! Detects members whose index has diverged. An *audit* is a log entry at which each node records its digest. The nodes
 //! exchange these digests in their statuses, and the majority decides which digest is right, whichever node leads.
 //!
-//! A wrong entry costs at most a cache miss, so a mismatch is only reported, and never affects readiness.
+//! A wrong entry costs at most a cache miss, so a mismatch never affects readiness. It is reported, and a leader in
+//! the minority [transfers its leadership](super::leader_handoff).
 
 use crate::context::Context;
 use crate::finding_codes as codes;
@@ -37,6 +38,12 @@ pub(crate) fn finding(context: &Context) -> Option<Finding> {
 /// True if the [`finding`] names this node.
 pub(super) fn has_diverged(context: &Context) -> bool {
     compare(&audits_by_member(context)).is_some_and(|mismatch| mismatch.names.contains(&context.config.node_name))
+}
+
+/// Returns the names of the members that differ from a majority.
+pub(super) fn minority(context: &Context) -> Vec<String> {
+    let mismatch = compare(&audits_by_member(context)).filter(|mismatch| mismatch.has_majority);
+    mismatch.map(|mismatch| mismatch.names).unwrap_or_default()
 }
 
 /// The recent audits of this node and of the members that answer.

@@ -2,6 +2,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod capacity;
+pub(crate) mod leader_handoff;
 pub(crate) mod outcomes;
 pub(crate) mod quorum_margin;
 pub(crate) mod readiness;

@@ -329,6 +329,10 @@ impl Checker {
         check(Invariant::Time, time_us <= latest_us || follows_wrong_clock, || {
             format!("host {host} is at {time_us} us at index {index}, {} us ahead", time_us - latest_us)
         });
+        // The time is 0 until the first command. An entry that is stamped before the clocks are read expires at once.
+        check(Invariant::Time, time_us == 0 || time_us > WALL_AT_START_US / 2, || {
+            format!("host {host} is at {time_us} us at index {index}, which no wall clock has shown")
+        });
     }
 
     /// Gives a number to an update that a client sends.

@@ -80,6 +80,8 @@ pub enum Unavailable {
     LeaderTimeout,
     #[error("not committed by a quorum in time")]
     NoQuorum,
+    #[error("the new leader has not yet read the clocks of a quorum")]
+    ClocksUnknown,
     #[error("committed, but not applied on this node in time")]
     NotApplied,
     #[error("Raft has stopped")]

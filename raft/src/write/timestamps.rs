@@ -6,9 +6,13 @@ use crate::config::Peer;
 use crate::context::Context;
 use crate::runtime::{micros, wall_us};
 use crate::state::cluster_clock::{ClusterTimeSource, median_wall_us};
+use crate::write::error::Unavailable;
 use futures::StreamExt;
 use std::collections::BTreeMap;
 use tokio::sync::Mutex;
+
+/// Largest step of the cluster time that may follow the first writes of a leader.
+const MAX_POSTPONED_STEP_US: u64 = 1_000_000;
 
 /// Creates timestamps. The lock is held while the voters are asked, so that no timestamp precedes their answer.
 #[derive(Default)]
@@ -26,7 +30,10 @@ struct LeaderTerm {
 
 impl Timestamps {
     /// Returns the timestamp for a command that is proposed now.
-    pub(crate) async fn next(&self, context: &Context) -> u64 {
+    ///
+    /// # Errors
+    /// The cluster time may have to step forward, and too few voters have answered to tell.
+    pub(crate) async fn next(&self, context: &Context) -> Result<u64, Unavailable> {
         let published = &context.state.published;
         let mut leader_term = self.leader_term.lock().await;
         let term = context.term().unwrap_or(0);
@@ -34,15 +41,23 @@ impl Timestamps {
             let time_source = ClusterTimeSource::new(published.now_us(), published.mono_us());
             *leader_term = LeaderTerm { term, time_source };
         }
-        // Without a quorum of clocks, cluster time continues without the step, and the next command tries again.
-        if leader_term.time_source.wants_median()
-            && let Some(median_us) = median_wall_clock(context).await
-        {
-            leader_term.time_source.set_median(median_us, published.mono_us());
+        if leader_term.time_source.wants_median() {
+            match median_wall_clock(context).await {
+                Some(median_us) => leader_term.time_source.set_median(median_us, published.mono_us()),
+                None if would_age_writes(published.now_us(), wall_us()) => return Err(Unavailable::ClocksUnknown),
+                // Cluster time continues without the step, and the next command tries again.
+                None => {}
+            }
         }
         let target_us = recent_median(context).unwrap_or_else(wall_us);
-        leader_term.time_source.stamp(target_us, published.mono_us())
+        Ok(leader_term.time_source.stamp(target_us, published.mono_us()))
     }
+}
+
+/// True if the cluster time is so far behind that its step would age the writes before it, as in a new cluster or
+/// after all nodes were stopped.
+fn would_age_writes(cluster_us: u64, wall_us: u64) -> bool {
+    wall_us.saturating_sub(cluster_us) > MAX_POSTPONED_STEP_US
 }
 
 /// The nodes of the other voters by name. While a new disk replaces a lost disk, one node is two voters, but its clock

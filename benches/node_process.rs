@@ -1,6 +1,5 @@
 //! A node for benchmarks: `prefixd serve` as its own process.
 
-use prefixd_server::startup::allocator_env::unset_variables;
 use serde_json::Value;
 use std::error::Error;
 use std::path::Path;
@@ -38,7 +37,6 @@ impl NodeProcess {
             .arg(format!("--data-dir={}", dir.join("data").display()))
             .args(is_quiet.then_some("--log-level=warn"))
             .args(flags)
-            .envs(unset_variables(|name| std::env::var_os(name).is_some()))
             .stdout(Stdio::null())
             .spawn()?;
         let mut node = Self { child, addrs: Value::Null };

@@ -18,11 +18,9 @@ COPY LICENSE /LICENSE
 COPY --from=build --chown=65532:65532 /out/data /data
 USER 65532:65532
 # In a container, clients connect from outside. The node port and the controller port need certificates or tokens first.
-# MIMALLOC_PURGE_DELAY: see "Memory" in docs/operate-a-cluster.md.
 ENV PREFIXD_GRPC_ADDR=0.0.0.0:9090 \
     PREFIXD_HTTP_ADDR=0.0.0.0:8080 \
-    PREFIXD_DATA_DIR=/data/prefixd \
-    MIMALLOC_PURGE_DELAY=10
+    PREFIXD_DATA_DIR=/data/prefixd
 WORKDIR /data
 VOLUME /data
 EXPOSE 9090 8080 8081 9091

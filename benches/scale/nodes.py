@@ -71,9 +71,7 @@ class Node(Process):
         if os.path.exists(self.addresses):
             os.remove(self.addresses)
         self.written = [0, 0]
-        # As in the container image.
-        environment = {"MIMALLOC_PURGE_DELAY": "10", **os.environ}
-        self.process = subprocess.Popen(self.command, stdout=open(self.log, "ab"), stderr=subprocess.STDOUT, env=environment)
+        self.process = subprocess.Popen(self.command, stdout=open(self.log, "ab"), stderr=subprocess.STDOUT)
 
     def stop(self):
         self.process.kill()

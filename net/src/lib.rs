@@ -23,7 +23,7 @@ pub mod keys;
 pub mod links;
 pub mod listener;
 pub mod log_writer;
-mod memory_guard;
+pub mod memory_guard;
 pub mod metrics_text;
 pub mod outbox;
 mod pem;

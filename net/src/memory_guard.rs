@@ -8,11 +8,20 @@ use crate::failure_log::FailureLog;
 use parking_lot::Mutex;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
 
 /// Bytes that a port reads between two checks while there is memory.
 const CHECK_INTERVAL_BYTES: usize = 1 << 20;
 /// Bytes that a connection may send during one shortage.
 const ALLOWANCE_BYTES: usize = 16 << 10;
+
+/// See [`last_closed_at`]. The ports share it, as they share the memory of the process.
+static LAST_CLOSED_AT: Mutex<Option<Instant>> = Mutex::new(None);
+
+/// Returns when a port of this process last closed a connection for lack of memory.
+pub fn last_closed_at() -> Option<Instant> {
+    *LAST_CLOSED_AT.lock()
+}
 
 /// The state of one port.
 #[derive(Debug)]
@@ -39,6 +48,7 @@ impl MemoryGuard {
         if *bytes_in_shortage <= ALLOWANCE_BYTES {
             return Ok(());
         }
+        *LAST_CLOSED_AT.lock() = Some(Instant::now());
         self.log.lock().warn("closed a connection that keeps sending", "the node is almost out of memory");
         Err(io::ErrorKind::OutOfMemory.into())
     }

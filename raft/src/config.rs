@@ -89,9 +89,9 @@ pub struct Limits {
     pub snapshot_log_entries: Option<u64>,
     /// Number of log entries that are kept before the last snapshot, so that a peer can catch up after a short absence.
     pub keep_log_entries: u64,
-    /// A snapshot in progress keeps a *pre-image*, the old value, of each index entry that changes. It is aborted and
-    /// retried when the pre-images exceed both this number and half of all index entries.
-    pub snapshot_preimage_entries: usize,
+    /// Memory for *pre-images*: the old values of the index entries that change before a snapshot has read them. At
+    /// this limit, log entries wait for the snapshot.
+    pub snapshot_lag_bytes: usize,
     /// Free bytes of the disk below which this node rejects writes. `None`: space for one snapshot and two log records
     /// (docs/index/storage.md). 0: no reserve.
     pub disk_reserve_bytes: Option<u64>,
@@ -128,7 +128,7 @@ impl Default for Limits {
             queue_bytes: 64 << 20,
             snapshot_log_entries: None,
             keep_log_entries: 5_000,
-            snapshot_preimage_entries: 1_000_000,
+            snapshot_lag_bytes: 128 << 20,
             disk_reserve_bytes: None,
         }
     }

@@ -34,14 +34,7 @@ impl StoreBuilder<TypeConfig, RaftLog, StateMachine, TempDir> for OnDisk {
             AppliedState { index: Index::new(1), applied: None, membership_at: None, membership: Default::default() };
         let state = ApplyHandle::start(start, &crate::Limits::default(), |why| panic!("{why}")).unwrap();
         let snapshots = Arc::new(snapshots);
-        let machine = StateMachine {
-            state,
-            snapshots,
-            cluster_id: 1,
-            preimage_entries: 1_000,
-            hash_seed: 1,
-            failures: Default::default(),
-        };
+        let machine = StateMachine { state, snapshots, cluster_id: 1, hash_seed: 1, failures: Default::default() };
         Ok((dir, RaftLog::new(Arc::new(log)), machine))
     }
 }

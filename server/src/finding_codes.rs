@@ -96,3 +96,6 @@ pub const HITS_MISSED: Code = Code::new("hits_missed", "Lookups and engines disa
 
 /// The OTLP collector fails or is slow, or the exporter's configuration is invalid.
 pub const TRACES_LOST: Code = Code::new("traces_lost", "Traces are lost");
+
+/// A port has closed connections for lack of memory.
+pub const MEMORY_EXHAUSTED: Code = Code::new("memory_exhausted", "A node was almost out of memory");

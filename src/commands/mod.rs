@@ -22,8 +22,8 @@ pub mod top;
 
 use clap::{Parser, Subcommand};
 use prefixd_net::port_runtime::cores_up_to;
-use prefixd_server::startup::allocator_env::unset_variables;
 use router::replay;
+use rustix::fs::Mode;
 use std::io;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -96,6 +96,7 @@ pub enum Command {
 
 /// Like [`run`], on a runtime that suits the subcommand.
 pub fn run_blocking(command: Command) -> ExitCode {
+    prepare_process(&command);
     let runtime = match build_runtime(&command) {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -107,6 +108,18 @@ pub fn run_blocking(command: Command) -> ExitCode {
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     prefixd_net::log_writer::flush_standard_streams();
     code
+}
+
+/// Changes the settings of the process, before it has further threads.
+fn prepare_process(command: &Command) {
+    // Data directories, backups, logs and traces have the tenants' names, hashes and templates. Only man pages and
+    // completions are meant for all users.
+    if !matches!(command, Command::Generate(_)) {
+        rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    }
+    if matches!(command, Command::Serve(_)) {
+        prefixd_allocator::shorten_purge_delay();
+    }
 }
 
 /// A node runs Raft, the connections between nodes and its background tasks on one thread: a write passes through many
@@ -125,7 +138,6 @@ pub async fn run(command: Command) -> ExitCode {
     if matches!(command, Command::Serve(_) | Command::SimulatedEngine(_)) {
         dev::exit_with_parent();
     }
-    let environment = || unset_variables(|name| std::env::var_os(name).is_some()).collect();
     let (name, result) = match command {
         Command::Serve(args) => ("serve", serve::run(*args).await),
         Command::Ctl(args) => ("ctl", ctl::run(&args).await),
@@ -133,8 +145,8 @@ pub async fn run(command: Command) -> ExitCode {
         Command::Recover(args) => ("recover", recover::run(args).await),
         Command::Backup(args) => ("backup", backup::run(args).await),
         Command::Restore(args) => ("restore", restore::run(args).await),
-        Command::Demo(args) => ("demo", demo::run(args, environment()).await),
-        Command::Dev(args) => ("dev", dev::run(args, environment()).await),
+        Command::Demo(args) => ("demo", demo::run(args).await),
+        Command::Dev(args) => ("dev", dev::run(args).await),
         Command::Lookup(args) => ("lookup", lookup::run(args).await),
         Command::Doctor(args) => ("doctor", doctor::run(*args).await),
         Command::Report(args) => ("report", report::run(args).await),

@@ -233,6 +233,7 @@ impl DataDir {
         let lock = take_lock(path)?;
         // Again, because a restore may have begun between the first check and the lock.
         restoring::refuse_unfinished(path)?;
+        owner::make_private(path);
         for dir in [path, parent(path)] {
             sync_dir(dir).map_err(DataDirError::io(dir))?;
         }

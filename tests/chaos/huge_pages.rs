@@ -31,7 +31,6 @@ fn chain(number: u64) -> CacheStateUpdate {
 async fn the_index_takes_little_more_than_its_size() {
     let mut cluster = Cluster::new(1, &[]);
     cluster.nodes[0].env.extend(variables_for_huge_pages());
-    cluster.nodes[0].env.push(("MIMALLOC_PURGE_DELAY".into(), "10".into()));
     cluster.start().await;
     let node = &cluster.nodes[0];
     let mut client = node.client();

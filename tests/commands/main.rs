@@ -10,6 +10,7 @@ mod exit_codes;
 mod explain;
 mod many_cores;
 mod one_address;
+mod private_files;
 mod replicas;
 mod report;
 mod sidecar_check;

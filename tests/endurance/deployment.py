@@ -60,7 +60,7 @@ class Process:
 
     def start(self):
         # The container image has the same delay.
-        environment = {**os.environ, **HUGE_PAGES, "MIMALLOC_PURGE_DELAY": "10"}
+        environment = {**os.environ, **HUGE_PAGES}
         with open(f"{self.name}.log", "ab") as log:
             self.child = subprocess.Popen(self.command, stdout=log, stderr=log, env=environment)
 

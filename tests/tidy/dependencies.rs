@@ -9,6 +9,7 @@ use std::process::Command;
 
 /// Crates of the workspace, and which of them each may use, without the prefix `prefixd-`.
 const WORKSPACE: &[(&str, &[&str])] = &[
+    ("allocator", &[]),
     ("fingerprint", &[]),
     ("index", &["fingerprint"]),
     ("storage", &[]),
@@ -32,6 +33,7 @@ const WORKSPACE: &[(&str, &[&str])] = &[
     (
         "prefixd",
         &[
+            "allocator",
             "kinds",
             "server",
             "simulator",

@@ -26,9 +26,8 @@ const ENGINE_BYTES: usize = 128;
 const TEMPLATE_BYTES: usize = 32;
 
 impl Index {
-    /// Begins a snapshot of the current state, and aborts one that is in progress. At most `preimage_limit` entries
-    /// may change before they are read.
-    pub fn begin_snapshot(&mut self, preimage_limit: usize) -> SnapshotInfo {
+    /// Begins a snapshot of the current state, and aborts one that is in progress.
+    pub fn begin_snapshot(&mut self) -> SnapshotInfo {
         let info = SnapshotInfo { digest: self.digest(), totals: self.totals(), time_us: self.time_us };
         let names = SnapshotNames {
             replicas: self.replicas.map_by_number(|state| SnapshotReplica {
@@ -38,7 +37,7 @@ impl Index {
             partitions: self.partitions.map_by_number(|state| Arc::clone(&state.shared)),
             slots: self.replica_slots(),
         };
-        self.store.begin_snapshot(preimage_limit);
+        self.store.begin_snapshot();
         self.snapshot_walk = Some(SnapshotWalk::new(self.records_without_entries(&info), names));
         info
     }
@@ -47,13 +46,10 @@ impl Index {
     /// call makes progress.
     ///
     /// # Errors
-    /// Fails if no snapshot is in progress, or if too many entries have changed, which aborts the snapshot.
+    /// Fails if no snapshot is in progress.
     pub fn snapshot_slice(&mut self, max_entries: usize) -> Result<SnapshotSlice, SnapshotAborted> {
         // The walk is put back only if the snapshot continues.
-        let mut walk = self.snapshot_walk.take().ok_or(SnapshotAborted::NotStarted)?;
-        if let Some(limit) = self.store.end_overflowed_snapshot() {
-            return Err(SnapshotAborted::TooManyChanges { limit });
-        }
+        let mut walk = self.snapshot_walk.take().ok_or(SnapshotAborted)?;
         let slice = walk.slice(&mut self.store, max_entries.max(1));
         if slice.done {
             self.store.end_snapshot();
@@ -61,6 +57,11 @@ impl Index {
             self.snapshot_walk = Some(walk);
         }
         Ok(slice)
+    }
+
+    /// Memory of the preimages that the snapshot in progress hasn't read. The next slices read them first.
+    pub fn preimage_bytes(&self) -> usize {
+        self.store.preimage_bytes()
     }
 
     /// Aborts the snapshot in progress, if any.

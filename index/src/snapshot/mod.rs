@@ -39,17 +39,8 @@ pub struct SnapshotSlice {
 
 /// Error of a snapshot that can't be continued.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SnapshotAborted {
-    /// Too many entries changed before the snapshot reached them. It was aborted.
-    #[error("more than {limit} entries changed before the snapshot read them; start a new snapshot")]
-    TooManyChanges {
-        /// Limit that was set when the snapshot began.
-        limit: usize,
-    },
-    /// No snapshot is in progress.
-    #[error("no snapshot is in progress")]
-    NotStarted,
-}
+#[error("no snapshot is in progress")]
+pub struct SnapshotAborted;
 
 /// Error from loading a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -50,12 +50,12 @@ impl SnapshotWalk {
             if !store.has_unread_slabs() {
                 break true;
             }
-            // The store visits all slab numbers in turn, and returns `None` for a number that is free.
+            // The store returns `None` for a slab number that has nothing to read.
             self.current = store.read_next_slab().map(SlabReader::new);
             if budget == 0 {
                 break false;
             }
-            // A free slab number costs as much as an entry, so that the work of a slice is bounded.
+            // Such a number costs as much as an entry, so that the work of a slice is bounded.
             if self.current.is_none() {
                 budget -= 1;
             }

@@ -1,17 +1,12 @@
 //! Pre-images for a snapshot in progress: before a [slab](crate::store::slab) that the snapshot hasn't reached yet
-//! changes for the first time, its content is copied. The number of changed entries is limited; beyond the limit the
-//! snapshot is aborted.
+//! changes for the first time, its content is copied. The snapshot reads these copies before any further slab, so a
+//! copy takes memory only until the next slices.
 
 use crate::store::Store;
 use crate::store::slab::Slab;
-use crate::store::span::{SPAN_WORDS, Span};
-use std::collections::BTreeMap;
+use crate::store::span::Span;
+use std::collections::VecDeque;
 use std::ops::Range;
-
-/// Words that the copies may take for each entry that is allowed to change.
-const WORDS_PER_ENTRY: usize = 4;
-/// Additional words that the copies may take, since a slab is always copied whole.
-const EXTRA_WORDS: usize = 65_536;
 
 /// Copy of a slab's content.
 #[derive(Clone, Debug)]
@@ -41,85 +36,57 @@ impl SlabImage {
         &self.bytes[at..at + self.width]
     }
 
-    fn word_count(&self) -> usize {
-        self.bytes.len() / size_of::<u64>() + self.spans.len() * SPAN_WORDS
+    fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + self.bytes.capacity() + self.spans.capacity() * size_of::<Span>()
     }
-
-    fn entry_count(&self) -> usize {
-        self.spans.iter().map(|span| span.len() as usize).sum()
-    }
-}
-
-/// A slab as it was when the snapshot began.
-struct Preimage {
-    /// `None` if the slab number was free.
-    image: Option<SlabImage>,
-    /// Number of its entries that have changed since.
-    changed_entries: usize,
 }
 
 /// The pre-images and the progress of one snapshot.
 pub(super) struct Preimages {
-    /// Maximum of `changed_entries`.
-    limit: usize,
-    /// True if a limit was exceeded, so the snapshot must be aborted.
-    has_overflowed: bool,
-    /// Slab numbers that the snapshot has yet to read.
-    unread: Range<u32>,
-    /// The unread slabs that have changed, by number.
-    saved: BTreeMap<u32, Preimage>,
-    /// Entries that have changed before the snapshot read them.
-    changed_entries: usize,
-    /// Size of all copies that were made, including those that the snapshot has since read.
-    copied_words: usize,
+    /// Slab numbers that the snapshot has yet to visit.
+    unvisited: Range<u32>,
+    /// One bit for each slab number, which is set once the slab has changed.
+    changed_bits: Vec<u64>,
+    /// The copies that the snapshot hasn't read.
+    saved: VecDeque<SlabImage>,
+    /// Memory of `saved`.
+    saved_bytes: usize,
 }
 
 impl Preimages {
     /// Begins a snapshot of the slabs with numbers below `slab_end`.
-    fn new(slab_end: u32, limit: usize) -> Self {
-        Self {
-            limit,
-            has_overflowed: false,
-            unread: 0..slab_end,
-            saved: BTreeMap::new(),
-            changed_entries: 0,
-            copied_words: 0,
-        }
+    fn new(slab_end: u32) -> Self {
+        let changed_bits = vec![0; slab_end.div_ceil(u64::BITS) as usize];
+        Self { unvisited: 0..slab_end, changed_bits, saved: VecDeque::new(), saved_bytes: 0 }
     }
 
-    /// Copies a slab before `changing` of its entries change, if the snapshot still needs it. `copy` returns `None` if
-    /// the slab number is free.
-    pub(super) fn save(&mut self, slab_number: u32, changing: usize, copy: impl FnOnce() -> Option<SlabImage>) {
-        if !self.unread.contains(&slab_number) || self.has_overflowed {
+    /// Copies a slab before it changes, if the snapshot still needs it. `copy` returns `None` if the slab number is
+    /// free.
+    pub(super) fn save(&mut self, slab_number: u32, copy: impl FnOnce() -> Option<SlabImage>) {
+        if !self.unvisited.contains(&slab_number) || self.has_changed(slab_number) {
             return;
         }
-        let preimage = self.saved.entry(slab_number).or_insert_with(|| {
-            let image = copy();
-            self.copied_words += image.as_ref().map_or(0, SlabImage::word_count);
-            Preimage { image, changed_entries: 0 }
-        });
-        // The same entries may change repeatedly, so the count is capped at the entries that the slab had.
-        let original_entries = preimage.image.as_ref().map_or(0, SlabImage::entry_count);
-        let newly_changed = changing.min(original_entries.saturating_sub(preimage.changed_entries));
-        preimage.changed_entries += newly_changed;
-        self.changed_entries += newly_changed;
-        let max_words = self.limit.saturating_mul(WORDS_PER_ENTRY).saturating_add(EXTRA_WORDS);
-        if self.changed_entries > self.limit || self.copied_words > max_words {
-            self.has_overflowed = true;
-            self.saved.clear();
+        self.changed_bits[(slab_number / u64::BITS) as usize] |= 1 << (slab_number % u64::BITS);
+        if let Some(image) = copy() {
+            self.saved_bytes += image.memory_bytes();
+            self.saved.push_back(image);
         }
     }
 
     /// Records that a slab number is free, before a new slab takes it.
     pub(super) fn save_free(&mut self, slab_number: u32) {
-        self.save(slab_number, 0, || None);
+        self.save(slab_number, || None);
+    }
+
+    fn has_changed(&self, slab_number: u32) -> bool {
+        self.changed_bits[(slab_number / u64::BITS) as usize] & (1 << (slab_number % u64::BITS)) != 0
     }
 }
 
 impl Store {
-    /// Starts to save pre-images, for at most `limit` changed entries.
-    pub(crate) fn begin_snapshot(&mut self, limit: usize) {
-        self.preimages = Some(Preimages::new(self.slab_end(), limit));
+    /// Starts to save pre-images.
+    pub(crate) fn begin_snapshot(&mut self) {
+        self.preimages = Some(Preimages::new(self.slab_end()));
     }
 
     /// Discards the pre-images, and saves no more.
@@ -127,24 +94,25 @@ impl Store {
         self.preimages = None;
     }
 
-    /// Ends the snapshot if too much has changed, and then returns its limit of changed entries.
-    pub(crate) fn end_overflowed_snapshot(&mut self) -> Option<usize> {
-        self.preimages.take_if(|preimages| preimages.has_overflowed).map(|preimages| preimages.limit)
+    /// Memory of the pre-images that the snapshot hasn't read.
+    pub(crate) fn preimage_bytes(&self) -> usize {
+        self.preimages.as_ref().map_or(0, |preimages| preimages.saved_bytes)
     }
 
-    /// True if a snapshot is in progress and hasn't read all slab numbers.
+    /// True if a snapshot is in progress and hasn't read all slabs.
     pub(crate) fn has_unread_slabs(&self) -> bool {
-        self.preimages.as_ref().is_some_and(|preimages| !preimages.unread.is_empty())
+        self.preimages.as_ref().is_some_and(|preimages| !preimages.unvisited.is_empty() || !preimages.saved.is_empty())
     }
 
-    /// Advances the snapshot by one slab number. Returns the slab that had this number when the snapshot began, or
-    /// `None` if the number was free. Call it only while [`Store::has_unread_slabs`].
+    /// Returns a pre-image, or else advances the snapshot by one slab number. Returns `None` if that number was free
+    /// when the snapshot began, or if its pre-image was already read. Call it only while [`Store::has_unread_slabs`].
     pub(crate) fn read_next_slab(&mut self) -> Option<SlabImage> {
         let preimages = self.preimages.as_mut()?;
-        let slab_number = preimages.unread.next()?;
-        match preimages.saved.remove(&slab_number) {
-            Some(preimage) => preimage.image,
-            None => self.image(slab_number),
+        if let Some(image) = preimages.saved.pop_front() {
+            preimages.saved_bytes -= image.memory_bytes();
+            return Some(image);
         }
+        let slab_number = preimages.unvisited.next()?;
+        if preimages.has_changed(slab_number) { None } else { self.image(slab_number) }
     }
 }

@@ -434,7 +434,7 @@ impl RandomRun {
     fn snapshot(&mut self) {
         let Some(snapshot) = &mut self.snapshot else {
             if self.generator.rng.one_in(20) {
-                let info = self.index.begin_snapshot(1_000);
+                let info = self.index.begin_snapshot();
                 let at = self.step;
                 self.snapshot = Some(Snapshot { digest: info.digest, at, records: vec![], since: vec![] });
             }
@@ -447,7 +447,7 @@ impl RandomRun {
             return;
         }
         let Some(snapshot) = self.snapshot.take() else { return };
-        assert_eq!(self.index.snapshot_slice(1), Err(SnapshotAborted::NotStarted));
+        assert_eq!(self.index.snapshot_slice(1), Err(SnapshotAborted));
         let at = format!("seed {} step {}, snapshot of step {}", self.seed, self.step, snapshot.at);
         let mut check = RecordDigest::default();
         let mut loader = SnapshotLoader::new(self.generator.rng.next());

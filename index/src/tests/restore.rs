@@ -28,7 +28,7 @@ fn random_index(generator: &mut CommandGenerator) -> Index {
 }
 
 fn records(index: &mut Index) -> Vec<SnapshotRecord> {
-    index.begin_snapshot(0);
+    index.begin_snapshot();
     let mut records = Vec::new();
     while let Ok(slice) = index.snapshot_slice(16) {
         records.extend(slice.records);

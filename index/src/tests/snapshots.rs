@@ -9,7 +9,7 @@ use crate::tests::commands::CommandGenerator;
 use crate::{Index, LoadError, RecordDigest, SnapshotAborted, SnapshotLoader, SnapshotRecord};
 
 fn records(index: &mut Index) -> (u128, Vec<SnapshotRecord>) {
-    let info = index.begin_snapshot(10);
+    let info = index.begin_snapshot();
     let mut records = vec![];
     loop {
         let slice = index.snapshot_slice(1_000).unwrap();
@@ -105,24 +105,28 @@ fn many_replicas_can_hold_different_parts_of_a_chain() {
 }
 
 #[test]
-fn aborts_a_snapshot_after_too_many_changes() {
+fn the_next_slice_reads_the_preimages() {
     let mut index = Index::new(1);
-    apply(&mut index, 1, vec![chain_update("r", 100, 1)]);
-    index.begin_snapshot(50);
-    index.snapshot_slice(60).unwrap();
-    // Entries that were already read, and new ones, may change freely. Of the others, all 40 change: that is below
-    // the limit.
-    apply(&mut index, 2, vec![chain_update("r", 100, 1), chain_update("new", 100, 1)]);
-    assert!(index.snapshot_slice(1).is_ok());
-    index.begin_snapshot(50);
-    apply(&mut index, 3, vec![chain_update("r", 51, 1)]);
-    assert_eq!(index.snapshot_slice(1), Err(SnapshotAborted::TooManyChanges { limit: 50 }));
-    assert_eq!(index.snapshot_slice(1), Err(SnapshotAborted::NotStarted), "the snapshot was aborted");
-    index.begin_snapshot(50);
+    apply(&mut index, 1, vec![chain_update("r", 10_000, 1)]);
+    let info = index.begin_snapshot();
+    let mut records = Vec::new();
+    // The evictions begin with the slab that the snapshot would reach last.
+    for (at, block) in (2..).zip((5_000..10_000u64).rev().step_by(1_000)) {
+        let kind = EventKind::PrefixEvicted { hash: block.to_be_bytes().into(), adapter: String::new() };
+        let event = Event { kind, replica: "r".into(), tenant: "t".into(), model: "m".into() };
+        apply(&mut index, at, vec![Delta::Event(event)]);
+        assert!(index.preimage_bytes() > 0);
+        records.extend(index.snapshot_slice(300).unwrap().records);
+        assert_eq!(index.preimage_bytes(), 0);
+    }
+    while let Ok(slice) = index.snapshot_slice(300) {
+        records.extend(slice.records);
+    }
+    assert_eq!(load(records, info.digest).unwrap().totals(), info.totals);
+
+    index.begin_snapshot();
     index.abort_snapshot();
-    assert_eq!(index.snapshot_slice(1), Err(SnapshotAborted::NotStarted));
-    let (digest, records) = records(&mut index);
-    assert_eq!(load(records, digest).unwrap().totals(), index.totals());
+    assert_eq!(index.snapshot_slice(1), Err(SnapshotAborted));
 }
 
 #[test]
@@ -136,7 +140,7 @@ fn snapshot_excludes_a_later_clear() {
         },
     );
     apply(&mut index, 2, vec![chain_update("r", 100, 1)]);
-    let info = index.begin_snapshot(10);
+    let info = index.begin_snapshot();
     let kind = EventKind::AllCleared;
     apply(
         &mut index,

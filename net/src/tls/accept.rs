@@ -303,6 +303,7 @@ mod tests {
             tokio::spawn(async move { sender.write_all(&vec![0; bytes]).await });
             let received = tokio::io::copy(&mut next(&mut accepted).await, &mut tokio::io::sink()).await;
             let outcome = if received.is_ok() { "read" } else { "closed" };
+            assert!(crate::memory_guard::last_closed_at().is_some());
             assert_eq!(outcome, expected, "{bytes} bytes, exhausted: {is_exhausted}");
         }
         Ok(())

@@ -5,7 +5,7 @@
 //! meanwhile.
 
 use crate::environment::{blocking, blocking_write};
-use crate::state::apply_thread::{AppliedState, ApplyHandle, SliceError, SnapshotPoint};
+use crate::state::apply_thread::{AppliedState, ApplyHandle, SnapshotPoint};
 use crate::state::snapshot_codec::{self, SnapshotFile};
 use crate::types::{Entry, LogId, StoredMembership, TypeConfig, log_id};
 use futures::{Stream, TryStreamExt};
@@ -20,10 +20,6 @@ use std::time::Duration;
 
 /// Maximum number of log entries that are sent to the apply thread at once.
 const LOG_ENTRIES_PER_BATCH: usize = 64;
-/// Index entries per slice of a snapshot.
-pub(crate) const SLICE_ENTRIES: usize = 4_096;
-/// Pause before a snapshot is started again because too many index entries changed.
-pub(crate) const RESTART_PAUSE: Duration = Duration::from_millis(200);
 /// Pause before a snapshot is started again after an error.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(5);
 
@@ -33,8 +29,6 @@ pub(crate) struct StateMachine {
     pub(crate) state: ApplyHandle,
     pub(crate) snapshots: Arc<SnapshotStore>,
     pub(crate) cluster_id: u128,
-    /// Initial limit on the pre-images of a snapshot. It doubles after each attempt that has too many changes.
-    pub(crate) preimage_entries: usize,
     pub(crate) hash_seed: u64,
     pub(crate) failures: Failures,
 }
@@ -86,7 +80,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         // Begin the snapshot here, in order with apply: it must not contain entries that openraft doesn't know as
         // applied.
-        let point = self.state.begin_snapshot(self.preimage_entries).await;
+        let point = self.state.begin_snapshot().await;
         SnapshotBuilder { machine: self.clone(), first_point: Some(point) }
     }
 
@@ -119,12 +113,6 @@ fn stopped_error() -> io::Error {
     io::Error::other("this Raft instance has stopped")
 }
 
-/// The outcome of one attempt to write a snapshot.
-enum Attempt {
-    Written(SnapshotFile),
-    TooManyChanges,
-}
-
 impl StateMachine {
     /// Fails if the Raft instance has stopped.
     fn check_running(&self) -> io::Result<()> {
@@ -132,15 +120,11 @@ impl StateMachine {
     }
 
     /// Writes the index as it was at `point`, slice by slice. Blocking.
-    fn try_write_snapshot(&self, point: &SnapshotPoint) -> io::Result<Attempt> {
+    fn try_write_snapshot(&self, point: &SnapshotPoint) -> io::Result<SnapshotFile> {
         let mut writer = self.snapshots.begin().map_err(io::Error::other)?;
         loop {
             self.check_running()?;
-            let slice = match self.state.next_slice(point, SLICE_ENTRIES) {
-                Ok(slice) => slice,
-                Err(SliceError::TooManyChanges) => return Ok(Attempt::TooManyChanges),
-                Err(error) => return Err(io::Error::other(error)),
-            };
+            let slice = self.state.next_slice(point).map_err(io::Error::other)?;
             for record in &slice.records {
                 writer.put(&snapshot_codec::encode_record(record)?).map_err(io::Error::other)?;
             }
@@ -150,7 +134,7 @@ impl StateMachine {
             }
         }
         let manifest = snapshot_codec::manifest(self.cluster_id, point, writer.record_count())?;
-        snapshot_codec::publish(writer, manifest).map(Attempt::Written)
+        snapshot_codec::publish(writer, manifest)
     }
 
     /// Sleeps, and fails as soon as the Raft instance stops.
@@ -176,11 +160,10 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> Result<SnapshotOf<TypeConfig, SnapshotFile>, io::Error> {
         let writing = self.machine.failures.operation("write a snapshot");
-        let mut preimage_entries = self.machine.preimage_entries;
         loop {
             let point = match self.first_point.take() {
                 Some(point) => point?,
-                None => self.machine.state.begin_snapshot(preimage_entries).await?,
+                None => self.machine.state.begin_snapshot().await?,
             };
             let machine = self.machine.clone();
             let point_for_task = point.clone();
@@ -188,14 +171,9 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             self.machine.state.end_snapshot(&point).await;
             self.machine.check_running()?;
             match attempt {
-                Ok(Attempt::Written(snapshot)) => {
+                Ok(snapshot) => {
                     tracing::info!(index = point.at.map(|pos| pos.index), bytes = snapshot.bytes(), "wrote a snapshot");
                     return Ok(openraft::Snapshot { meta: snapshot.meta()?, snapshot });
-                }
-                Ok(Attempt::TooManyChanges) => {
-                    preimage_entries = preimage_entries.saturating_mul(2);
-                    tracing::warn!(preimage_entries, "too many entries changed during a snapshot; starting again");
-                    self.machine.pause(RESTART_PAUSE).await?;
                 }
                 // The log is intact, so the node can continue. It just can't purge the log until a snapshot succeeds.
                 Err(error) => {

@@ -88,7 +88,6 @@ impl Storage {
             state: context.state.clone(),
             snapshots: self.snapshots.clone(),
             cluster_id: me.cluster_id,
-            preimage_entries: context.config.limits.snapshot_preimage_entries,
             hash_seed: self.hash_seed,
             failures: context.failures.clone(),
         };

@@ -37,7 +37,10 @@ pub(super) async fn run(storage: Arc<Storage>) {
         storage.log_growth.set(growth);
         let new_entries = context.state.published.applied_index().saturating_sub(start_index);
         let has_many_entries = context.config.limits.snapshot_log_entries.is_some_and(|max| new_entries >= max);
-        if growth >= 1.0 || has_many_entries || (schedule.has_backlog && new_entries > 0) {
+        let is_due = growth >= 1.0 || has_many_entries || (schedule.has_backlog && new_entries > 0);
+        // A snapshot would abort a backup that is reading the index.
+        let is_index_being_read = context.state.published.snapshot_progress.borrow().is_some();
+        if is_due && !is_index_being_read {
             schedule.trigger_snapshot(&raft, applied_bytes, growth).await;
         }
         purge_log(&storage, raft, due_bytes(snapshot_bytes)).await;

@@ -50,7 +50,7 @@ fn config(host: &Host) -> Option<NodeConfig> {
         entry_bytes: 2_000,
         snapshot_log_entries: parameters.snapshot_entries,
         keep_log_entries: parameters.keep_entries,
-        snapshot_preimage_entries: 1,
+        snapshot_lag_bytes: 10_000,
         ..Limits::default()
     };
     Some(NodeConfig {

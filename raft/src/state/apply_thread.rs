@@ -1,6 +1,8 @@
 //! The thread that owns the index. Its *jobs* apply log entries, install a snapshot, or read a snapshot in short
-//! *slices*, between which other jobs can run. After each change it publishes the state, so lookups never wait for the
-//! thread. Listings and measurements are jobs too, because they must be consistent with one log index.
+//! [*slices*](super::snapshot_pace), between which other jobs can run.
+//!
+//! After each change it publishes the state, so lookups never wait for the thread. Listings and measurements are jobs
+//! too, because they must be consistent with one log index.
 //!
 //! The thread outlives a restart of Raft within the process. Each run of Raft is called an *instance*.
 
@@ -12,6 +14,7 @@ use crate::state::change_history::ChangeHistory;
 use crate::state::cluster_clock::ClusterClock;
 use crate::state::dropped_reports::{DropCause, Producer};
 use crate::state::published::{Published, StateDigest, StateSummary};
+use crate::state::snapshot_pace::{MAX_WAIT_FOR_SLICE, SnapshotPace};
 use crate::types::{Entry, Membership, Payload, Proposal, Reply, SnapshotMeta, log_pos};
 use arc_swap::ArcSwap;
 use futures::FutureExt;
@@ -19,15 +22,16 @@ use parking_lot::Mutex;
 use prefixd_index::command::Command;
 use prefixd_index::shares::{EntryWeights, TenantMemory};
 use prefixd_index::{
-    Applied, BatchOutcome, EvictionCounts, Index, IndexStatus, Listing, ListingPage, SnapshotAborted, SnapshotInfo,
-    SnapshotRecord, Totals,
+    Applied, BatchOutcome, EvictionCounts, Index, IndexStatus, Listing, ListingPage, SnapshotInfo, SnapshotRecord,
+    SnapshotSlice, Totals,
 };
 use prefixd_storage::{CodecError, LogPos};
+use std::collections::VecDeque;
 use std::io;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 /// Jobs that may wait for the thread.
@@ -58,8 +62,7 @@ pub(crate) struct SnapshotPoint {
 impl SnapshotPoint {
     /// Begins a snapshot of an index that isn't owned by the thread, with the given log position and membership.
     pub(crate) fn of_index(index: &mut Index, at: LogPos, membership: Membership) -> Self {
-        // Nothing is applied to such an index meanwhile, so the number of changed entries needs no limit.
-        let SnapshotInfo { digest, time_us, totals } = index.begin_snapshot(usize::MAX);
+        let SnapshotInfo { digest, time_us, totals } = index.begin_snapshot();
         let feature_level = index.meta().feature_level;
         Self { id: None, at: Some(at), membership_at: Some(at), membership, digest, time_us, totals, feature_level }
     }
@@ -69,6 +72,8 @@ impl SnapshotPoint {
 pub(crate) struct TimedSlice {
     pub(crate) records: Vec<SnapshotRecord>,
     pub(crate) done: bool,
+    /// Index entries that the snapshot has read so far, rounded up to whole slices.
+    pub(crate) read_entries: u64,
     /// Longest time so far that this snapshot has blocked the thread.
     pub(crate) longest_blocked_us: u64,
 }
@@ -76,10 +81,7 @@ pub(crate) struct TimedSlice {
 /// Error of a snapshot in progress.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SliceError {
-    /// Too many index entries changed before they were read. The caller should begin again.
-    #[error("too many entries changed")]
-    TooManyChanges,
-    /// Another snapshot was begun, or a received snapshot was installed.
+    /// Another snapshot was begun, a received snapshot was installed, or log entries have waited too long for a slice.
     #[error("the snapshot was aborted")]
     Aborted,
     #[error("the apply thread has ended")]
@@ -127,15 +129,24 @@ type LoadState = Box<dyn FnOnce() -> io::Result<AppliedState> + Send>;
 
 /// Work for the thread. The method of [`ApplyHandle`] with the same name describes each job.
 enum Job {
-    Apply { entries: Vec<Entry>, reply: oneshot::Sender<io::Result<Vec<Reply>>> },
-    BeginSnapshot { preimage_limit: usize, reply: oneshot::Sender<SnapshotPoint> },
-    BeginSnapshotIfIdle { preimage_limit: usize, reply: oneshot::Sender<Option<SnapshotPoint>> },
-    NextSlice { id: u64, max_entries: usize, reply: oneshot::Sender<Result<TimedSlice, SliceError>> },
+    Apply { entries: VecDeque<Entry>, reply: oneshot::Sender<io::Result<PartlyApplied>> },
+    BeginSnapshot { reply: oneshot::Sender<SnapshotPoint> },
+    BeginSnapshotIfIdle { reply: oneshot::Sender<Option<SnapshotPoint>> },
+    NextSlice { id: u64, reply: oneshot::Sender<Result<TimedSlice, SliceError>> },
     EndSnapshot { id: u64 },
     Install { load: LoadState, reply: oneshot::Sender<io::Result<()>> },
     List { listing: Box<Listing>, max_entries: usize, reply: oneshot::Sender<ListingPage> },
     Measure { reply: oneshot::Sender<Measurement> },
     MakeRoomForIndex { reply: oneshot::Sender<()> },
+}
+
+/// The result of [`Job::Apply`].
+struct PartlyApplied {
+    replies: Vec<Reply>,
+    /// The entries that must wait, because the snapshot in progress lags.
+    rest: VecDeque<Entry>,
+    /// Id of the snapshot in progress.
+    snapshot_id: Option<u64>,
 }
 
 /// The memory of the index and of its tenants, at one log index.
@@ -172,7 +183,7 @@ impl ApplyHandle {
             clock: ClusterClock::default(),
             started_at: Instant::now(),
             applied: watch::Sender::new(state.applied.map_or(0, |pos| pos.index)),
-            snapshot_ended: Notify::new(),
+            snapshot_progress: watch::Sender::new(None),
             summary: Mutex::default(),
             digests: Mutex::default(),
             audits: Mutex::default(),
@@ -209,27 +220,41 @@ impl ApplyHandle {
         receive.await.map_err(|_| thread_ended())
     }
 
-    /// Applies committed log entries in order and returns one reply for each.
+    /// Applies committed log entries in order and returns one reply for each. Waits while a snapshot lags.
     pub(crate) async fn apply(&self, entries: Vec<Entry>) -> io::Result<Vec<Reply>> {
-        self.call(|reply| Job::Apply { entries, reply }).await?
+        let mut entries = VecDeque::from(entries);
+        let mut replies = Vec::new();
+        loop {
+            let mut snapshot_progress = self.published.snapshot_progress.subscribe();
+            let mut applied = self.call(|reply| Job::Apply { entries, reply }).await??;
+            replies.append(&mut applied.replies);
+            entries = applied.rest;
+            if entries.is_empty() {
+                return Ok(replies);
+            }
+            let has_stalled = tokio::time::timeout(MAX_WAIT_FOR_SLICE, snapshot_progress.changed()).await.is_err();
+            if has_stalled && let Some(id) = applied.snapshot_id {
+                tracing::warn!("aborting a snapshot that has written nothing for {MAX_WAIT_FOR_SLICE:?}");
+                self.jobs.send(Job::EndSnapshot { id }).await.map_err(|_| thread_ended())?;
+            }
+        }
     }
 
-    /// Begins a snapshot of the state after all jobs sent so far, and aborts one that is in progress. The snapshot
-    /// keeps the old values (pre-images) of entries that change meanwhile. It fails if their number exceeds both
-    /// `preimage_limit` and half of the index.
-    pub(crate) async fn begin_snapshot(&self, preimage_limit: usize) -> io::Result<SnapshotPoint> {
-        self.call(|reply| Job::BeginSnapshot { preimage_limit, reply }).await
+    /// Begins a snapshot of the state after all jobs sent so far, and aborts one that is in progress. The caller
+    /// must read its slices without a pause, or end it.
+    pub(crate) async fn begin_snapshot(&self) -> io::Result<SnapshotPoint> {
+        self.call(|reply| Job::BeginSnapshot { reply }).await
     }
 
     /// Begins a snapshot unless one is in progress.
-    pub(crate) async fn begin_snapshot_if_idle(&self, preimage_limit: usize) -> io::Result<Option<SnapshotPoint>> {
-        self.call(|reply| Job::BeginSnapshotIfIdle { preimage_limit, reply }).await
+    pub(crate) async fn begin_snapshot_if_idle(&self) -> io::Result<Option<SnapshotPoint>> {
+        self.call(|reply| Job::BeginSnapshotIfIdle { reply }).await
     }
 
     /// Returns the next records of a snapshot. Blocking.
-    pub(crate) fn next_slice(&self, point: &SnapshotPoint, max_entries: usize) -> Result<TimedSlice, SliceError> {
+    pub(crate) fn next_slice(&self, point: &SnapshotPoint) -> Result<TimedSlice, SliceError> {
         let id = point.id.ok_or(SliceError::Aborted)?;
-        let slice = self.call(|reply| Job::NextSlice { id, max_entries, reply });
+        let slice = self.call(|reply| Job::NextSlice { id, reply });
         environment::block_on(slice).map_err(|_| SliceError::ThreadEnded)?
     }
 
@@ -283,6 +308,9 @@ struct ApplyThread {
     /// Id of the snapshot in progress.
     snapshot_id: Option<u64>,
     last_snapshot_id: u64,
+    snapshot_pace: SnapshotPace,
+    /// See [`Limits::snapshot_lag_bytes`].
+    max_snapshot_lag_bytes: usize,
     /// Longest time for which the current snapshot has blocked this thread.
     longest_blocked_us: u64,
     /// See [`Limits::max_kept_index_bytes`].
@@ -299,6 +327,8 @@ impl ApplyThread {
             counters,
             snapshot_id: None,
             last_snapshot_id: 0,
+            snapshot_pace: SnapshotPace::default(),
+            max_snapshot_lag_bytes: limits.snapshot_lag_bytes,
             longest_blocked_us: 0,
             max_kept_index_bytes: limits.max_kept_index_bytes(),
             queue,
@@ -327,18 +357,18 @@ impl ApplyThread {
         // A reply fails if the caller has given up. That matters only for a snapshot, which nobody else would end.
         match job {
             Job::Apply { entries, reply } => _ = reply.send(self.apply(entries)),
-            Job::BeginSnapshot { preimage_limit, reply } => {
-                if let Err(_abandoned) = reply.send(self.begin_snapshot(preimage_limit)) {
+            Job::BeginSnapshot { reply } => {
+                if let Err(_abandoned) = reply.send(self.begin_snapshot()) {
                     self.end_snapshot();
                 }
             }
-            Job::BeginSnapshotIfIdle { preimage_limit, reply } => {
-                let point = self.snapshot_id.is_none().then(|| self.begin_snapshot(preimage_limit));
+            Job::BeginSnapshotIfIdle { reply } => {
+                let point = self.snapshot_id.is_none().then(|| self.begin_snapshot());
                 if let Err(Some(_abandoned)) = reply.send(point) {
                     self.end_snapshot();
                 }
             }
-            Job::NextSlice { id, max_entries, reply } => _ = reply.send(self.next_slice(id, max_entries)),
+            Job::NextSlice { id, reply } => _ = reply.send(self.next_slice(id)),
             Job::EndSnapshot { id } => {
                 if self.snapshot_id == Some(id) {
                     self.end_snapshot();
@@ -365,9 +395,16 @@ impl ApplyThread {
         }
     }
 
-    fn apply(&mut self, entries: Vec<Entry>) -> io::Result<Vec<Reply>> {
+    fn does_snapshot_lag(&self) -> bool {
+        let lag_bytes = self.snapshot_pace.lag_bytes(self.state.index.preimage_bytes());
+        self.snapshot_id.is_some() && lag_bytes > self.max_snapshot_lag_bytes
+    }
+
+    fn apply(&mut self, mut entries: VecDeque<Entry>) -> io::Result<PartlyApplied> {
         let mut replies = Vec::with_capacity(entries.len());
-        for entry in entries {
+        while !self.does_snapshot_lag()
+            && let Some(entry) = entries.pop_front()
+        {
             let pos = log_pos(&entry.log_id);
             debug_assert!(
                 self.state.applied.is_none_or(|last| pos.index > last.index && pos.term >= last.term),
@@ -388,7 +425,7 @@ impl ApplyThread {
             self.remember_digest(pos.index);
         }
         self.publish();
-        Ok(replies)
+        Ok(PartlyApplied { replies, rest: entries, snapshot_id: self.snapshot_id })
     }
 
     fn apply_command(&mut self, pos: LogPos, proposal: &Proposal) -> io::Result<Reply> {
@@ -399,6 +436,7 @@ impl ApplyThread {
         let applied = self.state.index.apply(pos.index, &stamped);
         debug_assert!(self.state.index.time_us() >= time_before_us, "{pos:?} has moved the cluster time back");
         self.counters.applied_bytes += proposal.0.len() as u64 + ENTRY_OVERHEAD_BYTES;
+        self.snapshot_pace.record_applied(proposal.0.len() + ENTRY_OVERHEAD_BYTES as usize);
         self.published.changes.push(pos.index, self.state.index.take_changes());
         match &stamped.command {
             Command::Audit => self.published.push_audit(pos.index, self.state.index.digest()),
@@ -454,13 +492,13 @@ impl ApplyThread {
         self.published.push_digest(StateDigest { index: log_index, digest: self.state.index.digest() });
     }
 
-    fn begin_snapshot(&mut self, preimage_limit: usize) -> SnapshotPoint {
+    fn begin_snapshot(&mut self) -> SnapshotPoint {
         let began_us = self.published.mono_us();
-        // A larger index takes longer, and more of it changes meanwhile.
-        let half_of_entries = usize::try_from(self.state.index.totals().entries / 2).unwrap_or(usize::MAX);
-        let info = self.state.index.begin_snapshot(preimage_limit.max(half_of_entries));
+        let info = self.state.index.begin_snapshot();
         self.last_snapshot_id += 1;
         self.snapshot_id = Some(self.last_snapshot_id);
+        self.snapshot_pace = SnapshotPace::default();
+        self.published.snapshot_progress.send_replace(Some(0));
         self.longest_blocked_us = self.published.mono_us().saturating_sub(began_us);
         SnapshotPoint {
             id: self.snapshot_id,
@@ -474,30 +512,28 @@ impl ApplyThread {
         }
     }
 
-    fn next_slice(&mut self, id: u64, max_entries: usize) -> Result<TimedSlice, SliceError> {
+    fn next_slice(&mut self, id: u64) -> Result<TimedSlice, SliceError> {
         if self.snapshot_id != Some(id) {
             return Err(SliceError::Aborted);
         }
         let began_us = self.published.mono_us();
+        let max_entries = self.snapshot_pace.begin_slice(self.state.index.preimage_bytes());
         let slice = self.state.index.snapshot_slice(max_entries);
         self.longest_blocked_us = self.longest_blocked_us.max(self.published.mono_us().saturating_sub(began_us));
-        let longest_blocked_us = self.longest_blocked_us;
-        let slice = match slice {
-            Ok(slice) => Ok(TimedSlice { records: slice.records, done: slice.done, longest_blocked_us }),
-            Err(SnapshotAborted::TooManyChanges { .. }) => Err(SliceError::TooManyChanges),
-            Err(SnapshotAborted::NotStarted) => Err(SliceError::Aborted),
-        };
-        let has_more = slice.as_ref().is_ok_and(|slice| !slice.done);
-        if !has_more {
+        if slice.as_ref().is_ok_and(|slice| !slice.done) {
+            self.published.snapshot_progress.send_replace(Some(self.snapshot_pace.read_entries));
+        } else {
             self.end_snapshot();
         }
-        slice
+        let SnapshotSlice { records, done } = slice.map_err(|_| SliceError::Aborted)?;
+        let read_entries = self.snapshot_pace.read_entries;
+        Ok(TimedSlice { records, done, read_entries, longest_blocked_us: self.longest_blocked_us })
     }
 
     fn end_snapshot(&mut self) {
         self.state.index.abort_snapshot();
         self.snapshot_id = None;
-        self.published.snapshot_ended.notify_waiters();
+        self.published.snapshot_progress.send_replace(None);
     }
 
     fn has_room_for_second_index(&self) -> bool {
@@ -529,7 +565,7 @@ impl ApplyThread {
         self.state = if self.has_room_for_second_index() { load()? } else { self.load_in_place(load)? };
         debug_assert!(self.state.applied >= applied_before, "a snapshot has undone the entry {applied_before:?}");
         self.snapshot_id = None;
-        self.published.snapshot_ended.notify_waiters();
+        self.published.snapshot_progress.send_replace(None);
         self.counters.meta_was_set = true;
         self.reset_history();
         self.published.view.store(Arc::new(self.state.index.view()));
@@ -557,65 +593,4 @@ impl ApplyThread {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use prefixd_index::command::{Probe, StampedCommand};
-
-    #[tokio::test]
-    async fn a_large_index_is_freed_before_a_snapshot_is_loaded() {
-        for (memory_bytes, expected_entries) in [(1 << 30, 1), (1_000, 0)] {
-            let is_state_kept = expected_entries > 0;
-            let mut state = AppliedState::empty(7);
-            let probe =
-                Probe { replica: "r".into(), model: "m".into(), scheme: "s".into(), hash: vec![1], present: true };
-            state.index.apply(1, &StampedCommand { stamp_us: 1, command: Command::Probe(probe) });
-            let limits = Limits { memory_bytes, ..Limits::default() };
-            let handle = ApplyHandle::start(state, &limits, |_| {}).expect("a thread can be started");
-            let error = handle.install(|| Err(io::Error::other("damaged"))).await.expect_err("the load fails");
-            assert_eq!(error.to_string(), "damaged");
-            assert_eq!(handle.published.view.load().status().totals.entries, expected_entries);
-            assert_eq!(handle.begin_snapshot(1).await.is_ok(), is_state_kept, "a lost state has no snapshot");
-        }
-    }
-
-    #[tokio::test]
-    async fn an_abandoned_request_does_not_end_another_snapshot() {
-        let handle =
-            ApplyHandle::start(AppliedState::empty(7), &Limits::default(), |_| {}).expect("a thread can be started");
-        let point = handle.begin_snapshot(1).await.expect("the thread runs");
-        let (reply, receive) = oneshot::channel();
-        drop(receive);
-        assert!(handle.jobs.send(Job::BeginSnapshotIfIdle { preimage_limit: 1, reply }).await.is_ok());
-        assert!(handle.next_slice(&point, 1).is_ok());
-    }
-
-    #[test]
-    fn keeps_only_the_latest_audits_and_digests() {
-        let handle = ApplyHandle::start(AppliedState::empty(7), &Limits::default(), |_| {}).unwrap();
-        let published = &handle.published;
-        for index in 1..=20_000_u64 {
-            published.push_audit(index, index.into());
-            published.push_digest(StateDigest { index, digest: index.into() });
-        }
-        let audits: Vec<u64> = published.audits.lock().iter().map(|audit| audit.index).collect();
-        assert_eq!(audits, (19_993..=20_000).collect::<Vec<u64>>());
-        assert_eq!([1, 19_999, 20_000].map(|index| published.digest_at(index)), [None, Some(19_999), Some(20_000)]);
-    }
-
-    /// Raft asks for the applied index right after the start; a wrong answer would apply entries twice.
-    #[test]
-    fn publishes_the_loaded_state_before_the_thread_runs() {
-        let at = LogPos { term: 3, index: 402 };
-        // Repeated to expose a race with the new thread.
-        for _ in 0..200 {
-            let index = Index::new(7);
-            let digest = index.digest();
-            let state =
-                AppliedState { index, applied: Some(at), membership_at: None, membership: Membership::default() };
-            let handle = ApplyHandle::start(state, &Limits::default(), |_| {}).expect("a thread can be started");
-            assert_eq!(handle.published.summary().applied, Some(at));
-            assert_eq!(handle.published.applied_index(), at.index);
-            assert_eq!(handle.published.digest_at(at.index), Some(digest));
-        }
-    }
-}
+mod tests;

@@ -8,4 +8,5 @@ pub(crate) mod dropped_reports;
 pub(crate) mod published;
 pub(crate) mod snapshot_codec;
 pub(crate) mod snapshot_load;
+mod snapshot_pace;
 pub(crate) mod tenant_costs;

@@ -16,7 +16,7 @@ use prefixd_proto::node::Audit;
 use prefixd_storage::LogPos;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// Number of recent digests that are kept for operators.
@@ -66,8 +66,8 @@ pub(crate) struct Published {
     pub(crate) clock: ClusterClock,
     pub(super) started_at: Instant,
     pub(super) applied: watch::Sender<u64>,
-    /// Notifies all waiters when the thread has completed or aborted a snapshot.
-    pub(crate) snapshot_ended: Notify,
+    /// The index entries that the snapshot in progress has read, rounded up to whole slices; `None` without a snapshot.
+    pub(crate) snapshot_progress: watch::Sender<Option<u64>>,
     pub(super) summary: Mutex<StateSummary>,
     /// Recent log indexes in ascending order, each with the digest of the state after it.
     pub(super) digests: Mutex<VecDeque<StateDigest>>,

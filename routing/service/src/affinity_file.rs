@@ -11,7 +11,6 @@ use prefixd_storage::codec::{self, Magic};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -131,7 +130,7 @@ fn write_chunk(file: &mut File, chunk: &Chunk) -> io::Result<()> {
 /// Replaces a file with the output of `write`. The file remains unchanged if `write` fails.
 fn replace_file(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
-    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+    let mut file = File::create(&temporary)?;
     if let Err(error) = write(&mut file) {
         _ = fs::remove_file(&temporary);
         return Err(error);

@@ -1,11 +1,15 @@
 //! Reads the memory limit of the process from the machine and its cgroups, and checks settings and usage against it.
 
 use crate::config::Config;
+use crate::finding_codes as codes;
 use prefixd_index::limits::MAX_INDEX_BYTES;
+use prefixd_net::memory_guard;
+use prefixd_proto::finding::{Finding, Severity};
 use procfs::process::Process;
 use std::fs::read_to_string;
 use std::path::Path;
 use std::sync::LazyLock;
+use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
 /// Default share of the memory for the index. The rest is for calls, queues, caches and snapshots.
@@ -26,6 +30,15 @@ const LOOKUPS_DIVISOR: u64 = 16;
 const BASE_LOOKUPS_BYTES: u64 = 16 * MIB;
 /// Maximum memory for recent lookups. It holds a minute of 500 lookups per second with 32,000 tokens.
 const MAX_LOOKUPS_BYTES: u64 = 512 * MIB;
+
+/// The pre-images of a snapshot take at most the node's memory divided by this.
+const PREIMAGES_DIVISOR: u64 = 32;
+/// Memory for pre-images that [`BASE_BYTES`] includes.
+const BASE_PREIMAGES_BYTES: u64 = 4 * MIB;
+/// Maximum memory for pre-images. It lets reports continue at full speed while the disk pauses for seconds.
+const MAX_PREIMAGES_BYTES: u64 = 256 * MIB;
+/// Time for which a node reports that it has closed a connection for lack of memory.
+const SHORTAGE_FINDING_TIME: Duration = Duration::from_mins(30);
 
 /// The node has less memory than its settings need.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -58,9 +71,23 @@ pub(crate) fn recent_lookups_bytes(config: &Config) -> usize {
 }
 
 fn lookups_bytes(node_bytes: u64, configured_bytes: u64) -> u64 {
-    let spare_bytes = node_bytes.saturating_sub(configured_bytes + BASE_BYTES);
-    let available_bytes = BASE_LOOKUPS_BYTES + spare_bytes / 2;
+    let available_bytes = BASE_LOOKUPS_BYTES + spare_bytes(node_bytes, configured_bytes) / 2;
     (node_bytes / LOOKUPS_DIVISOR).min(available_bytes).min(MAX_LOOKUPS_BYTES)
+}
+
+/// Returns the memory for the old values of the entries that change during a snapshot.
+pub(crate) fn snapshot_preimage_bytes(config: &Config) -> usize {
+    preimage_bytes(node_bytes(), configured_bytes(config)) as usize
+}
+
+fn preimage_bytes(node_bytes: u64, configured_bytes: u64) -> u64 {
+    let available_bytes = BASE_PREIMAGES_BYTES + spare_bytes(node_bytes, configured_bytes) / 4;
+    (node_bytes / PREIMAGES_DIVISOR).min(available_bytes).min(MAX_PREIMAGES_BYTES)
+}
+
+/// The memory that the settings leave.
+fn spare_bytes(node_bytes: u64, configured_bytes: u64) -> u64 {
+    node_bytes.saturating_sub(configured_bytes + BASE_BYTES)
 }
 
 fn check_bytes(node_bytes: u64, configured_bytes: u64) -> Result<(), TooLittleMemory> {
@@ -90,6 +117,18 @@ pub fn is_exhausted() -> bool {
     let is_near = |limit: u64| used_bytes > limit / 100 * EXHAUSTED_PERCENT;
     // The cached limit saves reading the cgroup files in the common case. It may have been raised since, so confirm.
     is_near(*CACHED_LIMIT) && is_near(node_bytes())
+}
+
+/// Returns a finding if a port has recently closed a connection because [`is_exhausted`].
+pub(crate) fn shortage_finding() -> Option<Finding> {
+    shortage_finding_after(memory_guard::last_closed_at()?.elapsed())
+}
+
+fn shortage_finding_after(elapsed: Duration) -> Option<Finding> {
+    let problem = "the node was almost out of memory, and closed the connections that kept sending";
+    let fix = "raise its memory limit, or lower --max-index-bytes or --max-connections";
+    (elapsed < SHORTAGE_FINDING_TIME)
+        .then(|| Finding::new(Severity::Degraded, codes::MEMORY_EXHAUSTED, problem, fix).public())
 }
 
 /// Default of --max-index-bytes.
@@ -148,6 +187,19 @@ mod tests {
         {
             assert_eq!(lookups_bytes(node_mib * MIB, configured_mib * MIB), lookups_mib * MIB);
         }
+    }
+
+    #[test]
+    fn preimages_follow_the_memory_that_the_settings_leave() {
+        for (node_mib, configured_mib, preimage_mib) in [(256, 135, 8), (4_096, 4_000, 4), (65_536, 13_000, 256)] {
+            assert_eq!(preimage_bytes(node_mib * MIB, configured_mib * MIB), preimage_mib * MIB);
+        }
+    }
+
+    #[test]
+    fn the_finding_of_a_shortage_ends() {
+        assert!(shortage_finding_after(Duration::ZERO).is_some());
+        assert!(shortage_finding_after(SHORTAGE_FINDING_TIME).is_none());
     }
 
     #[test]

@@ -40,6 +40,7 @@ impl Config {
                 queue_bytes: self.write_queue_bytes(),
                 snapshot_log_entries: settings.snapshot_log_entries,
                 keep_log_entries: settings.keep_log_entries,
+                snapshot_lag_bytes: memory::snapshot_preimage_bytes(self),
                 disk_reserve_bytes: settings.disk_reserve_bytes.map(|bytes| bytes as u64),
                 ..Limits::default()
             },

@@ -1,7 +1,6 @@
 //! Start and stop of a node. [`process`] reacts to signals and successors, and [`run`] starts and stops the parts in
 //! order.
 
-pub mod allocator_env;
 mod handover;
 pub mod heap;
 pub mod host;

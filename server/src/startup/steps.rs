@@ -189,6 +189,7 @@ impl<'a> Startup<'a> {
             let mut findings = settings.lock().findings();
             findings.extend(credentials.findings());
             findings.extend(kubernetes::watch::findings(&kubernetes_failures));
+            findings.extend(memory::shortage_finding());
             findings.extend(traces::export::lost_spans_finding());
             if let Some(extension) = extension.as_ref().and_then(Weak::upgrade) {
                 findings.extend(extension.findings());

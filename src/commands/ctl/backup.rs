@@ -6,7 +6,7 @@ use crate::commands::ctl::Args;
 use crate::error::usage;
 use crate::print;
 use anyhow::{Context, Result, bail, ensure};
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::{HumanBytes, HumanCount, ProgressBar, ProgressStyle};
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{BackupPart, BackupRequest, StatusRequest};
 use prefixd_proto::call_failure::{ServerPort, describe_error};
@@ -18,7 +18,6 @@ use prefixd_storage::atomic_file::sync_dir;
 use prefixd_storage::file_lock::open_locked;
 use std::fs::File;
 use std::io::{self, BufRead, Cursor, IsTerminal, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -92,9 +91,9 @@ async fn warn_if_stale(args: &Args, node: &mut AdminClient<Channel>) -> Result<(
     Ok(())
 }
 
-/// Opens and locks the partial file. Only its owner may read it: it contains the ids and hashes of all tenants.
+/// Opens and locks the partial file.
 fn open_partial(partial: &Path) -> Result<File> {
-    let file = match open_locked(partial, File::options().read(true).create(true).mode(0o600)) {
+    let file = match open_locked(partial, File::options().read(true).create(true)) {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => bail!("in use by another backup"),
         opened => opened?,
     };
@@ -114,7 +113,7 @@ struct Download<W> {
 impl<W> Download<W> {
     async fn start(args: &Args, mut node: AdminClient<Channel>, copy: W) -> Result<Self> {
         let parts = node.backup(BackupRequest {}).await?.into_inner();
-        let bar = ProgressBar::new_spinner().with_style(ProgressStyle::with_template("{spinner} received {bytes}")?);
+        let bar = ProgressBar::new_spinner().with_style(ProgressStyle::with_template("{spinner} {msg}")?);
         Ok(Self { parts, part: Cursor::default(), copy, timeout: args.timeout, bar })
     }
 }
@@ -130,9 +129,21 @@ impl<W: Write> Read for Download<W> {
             self.copy.write_all(&part.data)?;
             self.copy.flush()?;
             self.bar.inc(part.data.len() as u64);
+            self.bar.set_message(progress_message(&part, self.bar.position()));
             self.part = Cursor::new(part.data);
         }
         self.part.read(buffer)
+    }
+}
+
+fn progress_message(part: &BackupPart, received_bytes: u64) -> String {
+    let entries = HumanCount(part.walked_entries);
+    if part.is_waiting {
+        format!("waiting for the node's snapshot, which has read {entries} entries")
+    } else if part.data.is_empty() {
+        format!("the node has read {entries} entries")
+    } else {
+        format!("received {}", HumanBytes(received_bytes))
     }
 }
 
@@ -168,7 +179,6 @@ async fn verify_and_rename(backup: &Backup, partial: PathBuf, file: File) -> Res
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::PermissionsExt;
 
     #[test]
     fn overwrites_only_with_force() {
@@ -182,14 +192,13 @@ mod tests {
     }
 
     #[test]
-    fn partial_file_is_private_and_locked() {
+    fn partial_file_is_locked() {
         let dir = tempfile::tempdir().unwrap();
         let partial = dir.path().join("b.pfbk.partial");
         let first = open_partial(&partial).unwrap();
         let error = prefixd_net::error_chain(&*open_partial(&partial).unwrap_err());
         assert!(error.contains("in use by another backup"), "{error}");
-        let metadata = first.metadata().unwrap();
-        assert_eq!((metadata.permissions().mode() & 0o777, metadata.len()), (0o600, 0));
+        assert_eq!(first.metadata().unwrap().len(), 0);
         (&first).write_all(b"half").unwrap();
         // Closing the file doesn't suffice while another test forks, because the child process has a copy.
         first.unlock().unwrap();

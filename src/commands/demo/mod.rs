@@ -4,7 +4,6 @@
 mod index;
 pub(super) mod site;
 
-use crate::commands::dev::Environment;
 use crate::commands::router;
 use crate::commands::sidecar::stop_signal;
 use anyhow::Result;
@@ -41,9 +40,9 @@ pub struct Args {
 
 /// Runs the subcommand until SIGTERM or SIGINT. Exit code: 1 if a node doesn't start, a call fails, or an
 /// acknowledged report is lost.
-pub(super) async fn run(args: Args, environment: Environment) -> Result<ExitCode> {
+pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let stopped = stop_signal()?;
-    let mut site = Site::new(environment).await?;
+    let mut site = Site::new().await?;
     let result = tokio::select! {
         result = show(&mut site, args.once) => result,
         () = stopped => Ok(()),

@@ -3,7 +3,7 @@
 
 use crate::commands::dev::child::Child;
 use crate::commands::dev::plan::{self, Node, PORT_STEP};
-use crate::commands::dev::{Environment, is_in_use, ready};
+use crate::commands::dev::{is_in_use, ready};
 use anyhow::{Context, Result, anyhow};
 use futures::future::join_all;
 use prefixd_net::BaseUrl;
@@ -43,7 +43,6 @@ pub(crate) struct Site {
     base_port: u16,
     routed_engines: Vec<BaseUrl>,
     plain_engines: Vec<BaseUrl>,
-    environment: Environment,
     /// Resolved once, because Linux reports another path after a build has replaced the file.
     executable: PathBuf,
     folder: TempDir,
@@ -72,7 +71,7 @@ impl TokenCounts {
 
 impl Site {
     /// Starts the engines, and plans nodes that run the index alone.
-    pub(crate) async fn new(environment: Environment) -> Result<Self> {
+    pub(crate) async fn new() -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("prefixd-demo-").tempdir();
         let folder = folder.context("can't create a folder for the data")?;
         let loopback = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
@@ -96,7 +95,6 @@ impl Site {
             base_port: base,
             routed_engines: engines,
             plain_engines,
-            environment,
             executable: std::env::current_exe()?,
             folder,
         })
@@ -120,7 +118,7 @@ impl Site {
     pub(crate) async fn start_nodes(&mut self) -> Result<()> {
         for (node, child) in &mut self.nodes {
             let log = File::options().create(true).append(true).open(node.data_dir.with_extension("log"))?;
-            *child = Some(Child::start(&self.executable, &node.name, &node.arguments, &self.environment, Some(&log))?);
+            *child = Some(Child::start(&self.executable, &node.name, &node.arguments, Some(&log))?);
         }
         let is_routing = self.is_routing;
         let started = join_all(self.nodes.iter().map(async |(node, _)| {

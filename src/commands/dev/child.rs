@@ -1,6 +1,6 @@
 //! One node or engine as a child process: starts it, prefixes its output with its name, and stops it.
 
-use crate::commands::dev::{Environment, PARENT_VARIABLE};
+use crate::commands::dev::PARENT_VARIABLE;
 use crate::print;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fmt;
@@ -66,19 +66,12 @@ impl StopSignal {
 impl Child {
     /// Starts a process in a process group of its own, so that Ctrl-C on the terminal doesn't reach it directly.
     /// Its output goes to `log`, or else is printed.
-    pub fn start(
-        executable: &Path,
-        name: &str,
-        arguments: &[String],
-        environment: &Environment,
-        log: Option<&File>,
-    ) -> io::Result<Self> {
+    pub fn start(executable: &Path, name: &str, arguments: &[String], log: Option<&File>) -> io::Result<Self> {
         let output = || log.map_or_else(|| Ok(Stdio::piped()), |log| log.try_clone().map(Stdio::from));
         let mut process = Command::new(executable)
             .args(arguments)
             .env(PARENT_VARIABLE, std::process::id().to_string())
             .env_remove("PREFIXD_ADDR_FILE")
-            .envs(environment.iter().copied())
             .stdin(Stdio::null())
             .stdout(output()?)
             .stderr(output()?)

@@ -75,14 +75,11 @@ pub struct Args {
     serve_flags: Vec<String>,
 }
 
-/// Environment variables to set for the nodes.
-pub type Environment = Vec<(&'static str, &'static str)>;
-
 /// Runs the subcommand until a signal stops it. Exit code: 0 if all nodes then stopped gracefully, 1 if not or if they
 /// ended before, 2 if the cluster can't start.
-pub(super) async fn run(args: Args, environment: Environment) -> Result<ExitCode> {
+pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let executable = std::env::current_exe().context("can't find the executable to run").map_err(usage)?;
-    run_cluster(&executable, args, &environment, signals()).await
+    run_cluster(&executable, args, signals()).await
 }
 
 /// Makes the kernel stop this process when its parent ends, if it is a node of `prefixd dev`. Without this, nodes would
@@ -138,12 +135,7 @@ fn signals() -> mpsc::Receiver<&'static str> {
     receiver
 }
 
-async fn run_cluster(
-    executable: &Path,
-    args: Args,
-    environment: &Environment,
-    signals: mpsc::Receiver<&'static str>,
-) -> Result<ExitCode> {
+async fn run_cluster(executable: &Path, args: Args, signals: mpsc::Receiver<&'static str>) -> Result<ExitCode> {
     let (nodes, engines) = prepare(&args).map_err(usage)?;
     print::text(&plan::table(&nodes));
     let timeout = args.stop_timeout;
@@ -160,7 +152,7 @@ async fn run_cluster(
     let (sender, events) = mpsc::channel(processes.len() * 2);
     for (index, process) in processes.iter().enumerate() {
         // Must run on the main thread, see `exit_with_parent`.
-        match Child::start(executable, &process.name, &process.arguments, environment, None) {
+        match Child::start(executable, &process.name, &process.arguments, None) {
             Ok(child) => {
                 let stop_signal = if process.is_engine { &stop_signals.engines } else { &stop_signals.nodes };
                 watch(index, process.http, child, stop_signal, &sender);

@@ -29,8 +29,7 @@ fn start_with_engines(script: &str, stop_timeout_secs: u64, engines: u16) -> Clu
         serve_flags: Vec::new(),
     };
     let (signals, receiver) = mpsc::channel(4);
-    let running =
-        tokio::spawn(async move { run_cluster(&executable, args, &Environment::new(), receiver).await.unwrap() });
+    let running = tokio::spawn(async move { run_cluster(&executable, args, receiver).await.unwrap() });
     Cluster { dir, signals, running }
 }
 
@@ -146,7 +145,7 @@ async fn rejects_a_port_in_use() {
         serve_flags: Vec::new(),
     };
     let (_signals, receiver) = mpsc::channel(1);
-    let error = run_cluster(Path::new("/nonexistent"), args, &Environment::new(), receiver).await.unwrap_err();
+    let error = run_cluster(Path::new("/nonexistent"), args, receiver).await.unwrap_err();
     assert!(error.is::<crate::error::UsageError>(), "{error}");
     assert!(!dir.path().join("data").exists(), "created nothing");
 }

@@ -8,7 +8,7 @@ use super::{DataDirError, DirProblem, NODE_FILE_NAMES, disk_free_bytes, stored_b
 use crate::atomic_file::sync_dir;
 
 /// Names of the subdirectories. Nothing deletes them, so their number is limited.
-const DAMAGED_DIR_NAMES: [&str; 3] = ["damaged-1", "damaged-2", "damaged-3"];
+pub(super) const DAMAGED_DIR_NAMES: [&str; 3] = ["damaged-1", "damaged-2", "damaged-3"];
 /// Time for which a move is reported to the operator.
 const REPORT_TIME: Duration = Duration::from_hours(24);
 

@@ -1,19 +1,25 @@
 //! The owner of a node's files. A node usually runs as a service user, and operators run offline commands as root.
 
-use std::fs;
+use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::{MetadataExt, lchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 use rustix::process::geteuid;
 
+use super::damaged::DAMAGED_DIR_NAMES;
 use super::restoring::content_paths;
 use super::space::node_files;
-use super::{DataDirError, IDENTITY_FILE_NAME, LOCK_FILE_NAME, PEER_DISKS_FILE_NAME, PROMISE_FILE_NAME, identity_path};
+use super::{
+    DataDirError, IDENTITY_FILE_NAME, LOCK_FILE_NAME, NODE_FILE_NAMES, PEER_DISKS_FILE_NAME, PROMISE_FILE_NAME,
+    identity_path,
+};
 
 const ROOT_UID: u32 = 0;
+/// The permission bits of the group and of other users.
+const SHARED_PERMISSIONS: u32 = 0o077;
 
 /// Runs `write`, which may create files in a data directory. If root does so in the directory of another user, that
 /// user gets the new files, also if `write` fails. A new directory gets the owner of its parent. Blocks.
@@ -66,6 +72,19 @@ pub fn check_owner(data_dir: &Path) -> Result<(), DataDirError> {
         }
     }
     Ok(())
+}
+
+/// Takes the permissions of the group and of other users from a node's files, which an earlier release or a copy may have
+/// left. The directory itself may have other files, and keeps its mode. Blocks.
+pub(super) fn make_private(data_dir: &Path) {
+    for name in NODE_FILE_NAMES.into_iter().chain(DAMAGED_DIR_NAMES) {
+        let path = data_dir.join(name);
+        let Ok(metadata) = fs::symlink_metadata(&path) else { continue };
+        if !metadata.is_symlink() && metadata.mode() & SHARED_PERMISSIONS != 0 {
+            // A node can use files that it doesn't own, and volumes without modes.
+            _ = fs::set_permissions(&path, Permissions::from_mode(metadata.mode() & !SHARED_PERMISSIONS));
+        }
+    }
 }
 
 /// Says how `user` can get a data directory. A directory with the files of others, such as `/var/lib`, must keep its owner.

@@ -2,9 +2,8 @@
 //! file at the pace of the receiver. A slow receiver therefore needs no memory, and doesn't delay snapshots.
 //!
 //! The index is read, or *walked*, in slices through a snapshot of the apply thread, while writes continue. There is
-//! only one such snapshot at a time, and a snapshot for Raft preempts that of a backup.
+//! only one such snapshot at a time, so a backup and a snapshot for Raft wait for each other.
 
-use crate::consensus::state_machine::{RESTART_PAUSE, SLICE_ENTRIES};
 use crate::context::Context;
 use crate::entry_codec;
 use crate::environment;
@@ -30,9 +29,6 @@ const PART_BYTES: usize = 256 << 10;
 const MAX_QUEUED_PARTS: usize = 4;
 /// Maximum number of attempts to write the spool.
 const MAX_ATTEMPTS: u32 = 8;
-/// An attempt fails if it has to keep the old values (pre-images) of too many changed entries. That limit is then
-/// doubled, up to this many times.
-const MAX_DOUBLINGS: u32 = 3;
 /// Maximum time that a backup waits for a Raft snapshot to finish.
 const MAX_IDLE_WAIT: Duration = Duration::from_secs(600);
 /// Upper estimate of the size of an entry in the file.
@@ -120,27 +116,19 @@ async fn spool_and_send(context: &Context, spool_path: &Path, sender: &PartSende
     };
     check_disk_space(context)?;
     let source = Source { state: &context.state, cluster_id, node_name: &context.config.node_name, spool_path };
-    let (file, point) = spool_with_retries(&source, context.config.limits.snapshot_preimage_entries, sender).await?;
+    let (file, point) = spool_with_retries(&source, sender).await?;
     tracing::info!(index = point.at.map(|pos| pos.index), entries = point.totals.entries, "a backup is sent");
     let sender = sender.clone();
     environment::spawn_blocking(move || send_file(file, &sender)).await?
 }
 
 /// Makes up to [`MAX_ATTEMPTS`] attempts to write a spool. Returns it with the point at which its snapshot was begun.
-async fn spool_with_retries(
-    source: &Source<'_>,
-    mut preimage_limit: usize,
-    sender: &PartSender,
-) -> Result<(File, SnapshotPoint), TakeError> {
-    let max_preimage_limit = preimage_limit.saturating_mul(1 << MAX_DOUBLINGS);
+async fn spool_with_retries(source: &Source<'_>, sender: &PartSender) -> Result<(File, SnapshotPoint), TakeError> {
     for _ in 0..MAX_ATTEMPTS {
-        let point = begin_when_idle(source.state, preimage_limit, sender).await?;
-        match spool(source, &point, sender).await? {
-            SpoolResult::Complete(file) => return Ok((file, point)),
-            SpoolResult::TooManyChanges => preimage_limit = preimage_limit.saturating_mul(2).min(max_preimage_limit),
-            SpoolResult::Preempted => {}
+        let point = begin_when_idle(source.state, sender).await?;
+        if let SpoolResult::Complete(file) = spool(source, &point, sender).await? {
+            return Ok((file, point));
         }
-        tokio::time::sleep(RESTART_PAUSE).await;
     }
     Err(TakeError::TooManyAttempts)
 }
@@ -167,27 +155,30 @@ pub(super) async fn spool(
     written?
 }
 
-/// Waits until no other snapshot is being written, and begins the snapshot for a backup.
-async fn begin_when_idle(
-    state: &ApplyHandle,
-    preimage_limit: usize,
-    sender: &PartSender,
-) -> Result<SnapshotPoint, TakeError> {
+/// Waits until no other snapshot reads the index, and begins the snapshot for a backup. Meanwhile, it reports the
+/// progress of the other snapshot.
+async fn begin_when_idle(state: &ApplyHandle, sender: &PartSender) -> Result<SnapshotPoint, TakeError> {
     let deadline = tokio::time::Instant::now() + MAX_IDLE_WAIT;
+    let mut progress = state.published.snapshot_progress.subscribe();
     loop {
-        // Subscribe before the attempt, so that an end in between is not missed.
-        let snapshot_ended = state.published.snapshot_ended.notified();
-        let point = state.begin_snapshot_if_idle(preimage_limit).await.map_err(TakeError::BeginSnapshot)?;
-        if let Some(point) = point {
+        let read_entries = *progress.borrow_and_update();
+        if let Some(walked_entries) = read_entries {
+            report_progress(sender, wire::BackupPart { data: Vec::new(), walked_entries, is_waiting: true });
+        } else if let Some(point) = state.begin_snapshot_if_idle().await.map_err(TakeError::BeginSnapshot)? {
             return Ok(point);
         }
         tokio::select! {
             biased;
-            () = snapshot_ended => {}
             () = sender.closed() => return Err(TakeError::ReceiverGone),
             () = tokio::time::sleep_until(deadline) => return Err(TakeError::NeverIdle),
+            _ = progress.changed() => {}
         }
     }
+}
+
+/// Sends a part without data. It is dropped if the channel is full.
+fn report_progress(sender: &PartSender, part: wire::BackupPart) {
+    _ = sender.try_send(Ok(part));
 }
 
 fn check_disk_space(context: &Context) -> Result<(), TakeError> {
@@ -219,11 +210,7 @@ pub(super) enum TakeError {
     UnknownDiskSpace { dir: PathBuf, source: io::Error },
     #[error("a snapshot was being written for {MAX_IDLE_WAIT:?}; try again")]
     NeverIdle,
-    /// Preempted attempts count too, because many changes also cause frequent Raft snapshots.
-    #[error(
-        "too much changed while the index was walked, {MAX_ATTEMPTS} times in a row; take the backup from a node \
-         that is less busy"
-    )]
+    #[error("the backup was aborted {MAX_ATTEMPTS} times, because the node's disk stalled; take it from another node")]
     TooManyAttempts,
     #[error("the receiver read no data for {MAX_STALL:?}")]
     ReceiverStalled,
@@ -276,9 +263,7 @@ impl From<BackupError> for TakeError {
 /// Result of one attempt to write the spool.
 pub(super) enum SpoolResult {
     Complete(File),
-    /// Too many entries changed meanwhile.
-    TooManyChanges,
-    /// A Raft snapshot was started, which has priority.
+    /// A Raft snapshot began at the same moment or was installed, or the disk has stalled.
     Preempted,
 }
 
@@ -292,23 +277,20 @@ pub(super) fn write_spool(
 ) -> Result<SpoolResult, TakeError> {
     let spool = BufWriter::with_capacity(PART_BYTES, unlinked_file(path)?);
     let mut writer = BackupWriter::begin(spool, path, header)?;
-    let mut walked_entries = 0u64;
     loop {
         if sender.is_closed() {
             return Err(TakeError::ReceiverGone);
         }
-        let slice = match state.next_slice(point, SLICE_ENTRIES) {
+        let slice = match state.next_slice(point) {
             Ok(slice) => slice,
-            Err(SliceError::TooManyChanges) => return Ok(SpoolResult::TooManyChanges),
             Err(SliceError::Aborted) => return Ok(SpoolResult::Preempted),
             Err(error @ SliceError::ThreadEnded) => return Err(TakeError::Walk(error)),
         };
         for record in &slice.records {
             writer.put(&encode_record(record)?)?;
         }
-        walked_entries += SLICE_ENTRIES as u64;
-        // A part without data reports the progress, rounded up to whole slices. It is dropped if the channel is full.
-        _ = sender.try_send(Ok(wire::BackupPart { data: Vec::new(), walked_entries }));
+        let walked_entries = slice.read_entries;
+        report_progress(sender, wire::BackupPart { data: Vec::new(), walked_entries, is_waiting: false });
         if slice.done {
             break;
         }
@@ -326,7 +308,7 @@ fn send_file(mut file: File, sender: &PartSender) -> Result<(), TakeError> {
         if (&mut file).take(PART_BYTES as u64).read_to_end(&mut data)? == 0 {
             return Ok(());
         }
-        let part = wire::BackupPart { data, walked_entries: 0 };
+        let part = wire::BackupPart { data, walked_entries: 0, is_waiting: false };
         match runtime.block_on(sender.send_timeout(Ok(part), MAX_STALL)) {
             Ok(()) => {}
             Err(SendTimeoutError::Timeout(_)) => return Err(TakeError::ReceiverStalled),

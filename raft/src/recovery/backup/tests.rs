@@ -125,7 +125,7 @@ async fn backed_up(chains: u64) -> (TempDir, PathBuf, ApplyHandle) {
 /// A backup of a state whose time starts at `time_us`.
 pub(crate) async fn written(chains: u64, time_us: u64) -> (TempDir, PathBuf, ApplyHandle) {
     let (dir, state) = (tempfile::tempdir().unwrap(), core_at(chains, time_us).await);
-    let point = state.begin_snapshot_if_idle(1_000).await.unwrap().unwrap();
+    let point = state.begin_snapshot_if_idle().await.unwrap().unwrap();
     let (at, walked, spool) = (header(&point), state.clone(), dir.path().join("spool"));
     let (send, _receive) = tokio::sync::mpsc::channel(1);
     let walked = tokio::task::spawn_blocking(move || write_spool(&walked, &point, &at, &spool, &send)).await.unwrap();
@@ -263,11 +263,11 @@ async fn does_not_serve_an_interrupted_restore() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waits_for_snapshots_and_yields_to_them() {
     let state = state(300).await;
-    let snapshot = state.begin_snapshot(1_000).await.unwrap();
-    assert!(state.begin_snapshot_if_idle(1_000).await.unwrap().is_none(), "a snapshot is in the making");
+    let snapshot = state.begin_snapshot().await.unwrap();
+    assert!(state.begin_snapshot_if_idle().await.unwrap().is_none(), "a snapshot is in the making");
     state.end_snapshot(&snapshot).await;
-    let backup = state.begin_snapshot_if_idle(1_000).await.unwrap().unwrap();
-    state.begin_snapshot(1_000).await.unwrap();
+    let backup = state.begin_snapshot_if_idle().await.unwrap().unwrap();
+    state.begin_snapshot().await.unwrap();
     let (walked, at) = (state.clone(), header(&backup));
     let dir = tempfile::tempdir().unwrap();
     let spool = dir.path().join("spool");
@@ -293,9 +293,10 @@ async fn takes_consistent_backups_under_load_one_at_a_time() {
     });
     for round in 0..5 {
         // The snapshot delays the first backup, so that it is still running when the second is requested.
-        let snapshot = node.inner.context.state.begin_snapshot(usize::MAX).await.unwrap();
+        let snapshot = node.inner.context.state.begin_snapshot().await.unwrap();
         let mut parts = node.inner.backups.take().unwrap();
         assert_eq!(node.inner.backups.take().err().unwrap().code(), tonic::Code::ResourceExhausted);
+        assert!(parts.next().await.unwrap().unwrap().is_waiting, "the backup reports why it waits");
         node.inner.context.state.end_snapshot(&snapshot).await;
         let path = dir.path().join(format!("{round}.pfbk"));
         let mut file = File::create(&path).unwrap();
@@ -326,8 +327,8 @@ async fn a_refused_backup_does_not_block_the_next() {
     let state = ApplyHandle::start(AppliedState::empty(1), &crate::Limits::default(), |_| {}).unwrap();
     let source = Source { state: &state, cluster_id: CLUSTER, node_name: "n1", spool_path: "unused".as_ref() };
     let (parts, _receiver) = tokio::sync::mpsc::channel(1);
-    let point = state.begin_snapshot_if_idle(1_000).await.unwrap().unwrap();
+    let point = state.begin_snapshot_if_idle().await.unwrap().unwrap();
     let refused = spool(&source, &point, &parts).await.err().unwrap();
     assert_eq!(refused.to_string(), "nothing was applied on this node yet");
-    assert!(state.begin_snapshot_if_idle(1_000).await.unwrap().is_some());
+    assert!(state.begin_snapshot_if_idle().await.unwrap().is_some());
 }

@@ -3,7 +3,6 @@
 use crate::context::Context;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -20,7 +19,7 @@ pub(super) fn headroom_bytes(context: &Context) -> u64 {
 /// Creates a file that is removed when it is closed or the process dies. Overwrites a file that a crash has left
 /// at `path`.
 pub(super) fn unlinked_file(path: &Path) -> io::Result<File> {
-    let file = File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    let file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
     std::fs::remove_file(path)?;
     Ok(file)
 }

@@ -31,17 +31,7 @@ async fn machine(updates: u64) -> (TempDir, StateMachine) {
     });
     state.apply(entries.collect()).await.unwrap();
     let snapshots = Arc::new(snapshots);
-    (
-        dir,
-        StateMachine {
-            state,
-            snapshots,
-            cluster_id: CLUSTER,
-            preimage_entries: 1_000,
-            hash_seed: 1,
-            failures: Default::default(),
-        },
-    )
+    (dir, StateMachine { state, snapshots, cluster_id: CLUSTER, hash_seed: 1, failures: Default::default() })
 }
 
 fn update(number: u64) -> Update {
@@ -117,7 +107,7 @@ async fn rejects_truncated_foreign_and_altered_snapshots() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn applies_entries_while_a_snapshot_is_taken() {
     let (_dir, source) = machine(500).await;
-    let point = source.state.begin_snapshot(1_000_000).await.unwrap();
+    let point = source.state.begin_snapshot().await.unwrap();
     let digest = source.state.published.summary().digest;
     let (state, begun) = (source.state.clone(), point.clone());
     let more = (501..=600).map(|index| {
@@ -130,7 +120,7 @@ async fn applies_entries_while_a_snapshot_is_taken() {
         }
     });
     let first =
-        tokio::task::spawn_blocking(move || state.next_slice(&begun, 64).map(|slice| (state, slice))).await.unwrap();
+        tokio::task::spawn_blocking(move || state.next_slice(&begun).map(|slice| (state, slice))).await.unwrap();
     let Ok((state, first)) = first else { panic!("no first chunk") };
     assert!(!first.done);
     state.apply(more.collect()).await.unwrap();
@@ -139,7 +129,7 @@ async fn applies_entries_while_a_snapshot_is_taken() {
     let rest = tokio::task::spawn_blocking(move || {
         let mut records = first.records;
         loop {
-            let slice = state.next_slice(&begun, 64).ok()?;
+            let slice = state.next_slice(&begun).ok()?;
             records.extend(slice.records);
             if slice.done {
                 return Some(records);

@@ -1,5 +1,7 @@
 //! Values that are built from files (certificates, keys, tokens) and rebuilt when the files change. Invalid content is
 //! logged once, and the previous value stays in use.
+//!
+//! A file without tokens may be half written, so it takes effect only once a later check finds it unchanged.
 
 use crate::{BoxError, FileContent, FileError, FlagFile, error_chain};
 use arc_swap::ArcSwap;
@@ -9,7 +11,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+
+/// Minimum time between the two checks of a file without tokens. A SIGHUP can cause a check right after another.
+const MIN_EMPTY_TIME: Duration = Duration::from_secs(1);
 
 type ReadResult = Result<Vec<FileContent>, LoadError>;
 type Build<T> = Box<dyn Fn(&[FileContent]) -> Result<T, LoadError> + Send + Sync>;
@@ -32,7 +38,11 @@ pub type Commit = Box<dyn FnOnce() + Send>;
 pub struct Reloadable<T> {
     files: ArcSwap<Vec<FlagFile>>,
     build: Build<T>,
+    /// True for the value of a token file without tokens.
+    is_empty: fn(&T) -> bool,
     current: ArcSwap<T>,
+    /// The time of the first read of an empty value that isn't in use yet.
+    empty_since: Mutex<Option<Instant>>,
     /// Result of the last read, valid or not. Locked while the files are read or replaced.
     last_read: Mutex<ReadResult>,
     /// Why `current` wasn't built from the last read.
@@ -41,7 +51,7 @@ pub struct Reloadable<T> {
     failed_reloads: AtomicU64,
 }
 
-impl<T: Send + Sync> Reloadable<T> {
+impl<T: Send + Sync + 'static> Reloadable<T> {
     /// Reads the files and builds the first value. `build` gets their contents in order; its errors must name the file
     /// ([`FileContent::error`]) and not quote it.
     ///
@@ -51,6 +61,19 @@ impl<T: Send + Sync> Reloadable<T> {
         files: Vec<FlagFile>,
         build: impl Fn(&[FileContent]) -> Result<T, E> + Send + Sync + 'static,
     ) -> Result<Arc<Self>, LoadError> {
+        Self::open_tokens(files, build, |_| false)
+    }
+
+    /// Like [`Reloadable::open`], for a token file. A value that `is_empty` replaces another value only if the file is
+    /// unchanged at a later check.
+    ///
+    /// # Errors
+    /// A file can't be read or is invalid.
+    pub fn open_tokens<E: Into<BoxError>>(
+        files: Vec<FlagFile>,
+        build: impl Fn(&[FileContent]) -> Result<T, E> + Send + Sync + 'static,
+        is_empty: fn(&T) -> bool,
+    ) -> Result<Arc<Self>, LoadError> {
         let build: Build<T> =
             Box::new(move |contents| build(contents).map_err(|error| LoadError::Invalid(Arc::from(error.into()))));
         let contents = read(&files)?;
@@ -59,6 +82,8 @@ impl<T: Send + Sync> Reloadable<T> {
             files: ArcSwap::from_pointee(files),
             error: Mutex::new(None),
             build,
+            is_empty,
+            empty_since: Mutex::new(None),
             current: ArcSwap::from_pointee(value),
             last_read: Mutex::new(Ok(contents)),
             succeeded_reloads: watch::Sender::new(0),
@@ -76,11 +101,20 @@ impl<T: Send + Sync> Reloadable<T> {
         self.succeeded_reloads.subscribe()
     }
 
-    fn activate(&self, value: T) {
-        self.current.store(Arc::new(value));
+    /// Puts a valid value into use, unless it is empty and its file may still be half written.
+    fn accept(&self, value: T) {
         *self.error.lock() = None;
+        if (self.is_empty)(&value) {
+            let since = *self.empty_since.lock().get_or_insert_with(Instant::now);
+            if since.elapsed() < MIN_EMPTY_TIME {
+                return;
+            }
+        }
+        *self.empty_since.lock() = None;
+        self.current.store(Arc::new(value));
         self.succeeded_reloads.send_modify(|count| *count += 1);
         tracing::info!(files = paths(&self.files.load()), "reloaded changed files");
+        self.warn_if_empty();
     }
 }
 
@@ -110,6 +144,8 @@ pub trait Reload: Send + Sync {
     fn error(&self) -> Option<LoadError>;
     /// Returns the numbers of reloads since the start, or `None` if the value has no files.
     fn counts(&self) -> Option<ReloadCounts>;
+    /// Logs a warning if the value in use is that of a token file without tokens.
+    fn warn_if_empty(&self);
 }
 
 impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
@@ -117,8 +153,11 @@ impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
         let mut last_read = self.last_read.lock();
         let contents = read(&self.files());
         let has_changed = !is_same_read(&last_read, &contents);
+        if has_changed {
+            *self.empty_since.lock() = None;
+        }
         // Rejected content is tried again, since a certificate becomes valid with time.
-        if !has_changed && self.error.lock().is_none() {
+        if !has_changed && self.error.lock().is_none() && self.empty_since.lock().is_none() {
             return;
         }
         let built = match &contents {
@@ -127,7 +166,7 @@ impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
         };
         *last_read = contents;
         match built {
-            Ok(value) => self.activate(value),
+            Ok(value) => self.accept(value),
             // Already logged and counted.
             Err(_) if !has_changed => {}
             Err(error) => {
@@ -149,12 +188,19 @@ impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
             let mut last_read = self.last_read.lock();
             *last_read = Ok(contents);
             self.files.store(Arc::new(files));
-            self.activate(value);
+            *self.empty_since.lock() = None;
+            self.accept(value);
         }))
     }
 
     fn error(&self) -> Option<LoadError> {
         self.error.lock().clone()
+    }
+
+    fn warn_if_empty(&self) {
+        if (self.is_empty)(&self.current()) {
+            tracing::warn!(files = paths(&self.files()), "the token file contains no token, so it admits nobody");
+        }
     }
 
     fn counts(&self) -> Option<ReloadCounts> {
@@ -236,5 +282,41 @@ mod tests {
         value.reload();
         assert_eq!(*value.current(), 7);
         assert_eq!(value.counts(), counts(2, 2), "a missing file is counted once");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_empty_value_takes_effect_once_it_is_unchanged_at_a_later_check() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name: &str, content: &str| {
+            let path = dir.path().join(name);
+            std::fs::write(&path, content).unwrap();
+            vec![FlagFile { flag: "n-file", path }]
+        };
+        let value = Reloadable::open_tokens(write("n", "0"), parse_number, |number| *number == 0).unwrap();
+        for (case, pause, content, expected) in [
+            ("filled", Duration::ZERO, "7", 7),
+            ("half written", MIN_EMPTY_TIME, "0", 7),
+            ("completed", MIN_EMPTY_TIME, "8", 8),
+            ("half written again", MIN_EMPTY_TIME, "0", 8),
+            ("checked again at once", Duration::ZERO, "0", 8),
+            ("still being written", MIN_EMPTY_TIME, "00", 8),
+            ("unchanged", MIN_EMPTY_TIME, "00", 0),
+            ("filled again", Duration::ZERO, "9", 9),
+        ] {
+            tokio::time::advance(pause).await;
+            write("n", content);
+            value.reload();
+            assert_eq!(*value.current(), expected, "{case}");
+            assert!(value.error().is_none(), "{case}");
+        }
+
+        Arc::clone(&value).prepare(write("other", "0")).unwrap()();
+        assert_eq!(*value.current(), 9);
+        for _ in 0..2 {
+            tokio::time::advance(MIN_EMPTY_TIME).await;
+            value.reload();
+            assert_eq!(*value.current(), 0);
+            assert_eq!(value.counts(), Some(ReloadCounts { flag: "n-file", succeeded: 5, failed: 0 }));
+        }
     }
 }

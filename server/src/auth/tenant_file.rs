@@ -23,7 +23,7 @@ impl KeysByToken {
     /// Parses the content of the token file.
     ///
     /// # Errors
-    /// There is no token, too many, or an invalid line. The error never contains a token.
+    /// There are too many tokens, or an invalid line. The error never contains a token.
     pub fn parse(content: &[u8]) -> Result<Self, TokenFileError> {
         let mut keys = HashMap::new();
         let mut tenant_count = 0;
@@ -40,12 +40,14 @@ impl KeysByToken {
                 });
             }
         }
-        if keys.is_empty() {
-            return Err(TokenFileError::NoToken);
-        }
         mark_rivals(&mut keys);
         assign_default_priority(&mut keys);
         Ok(Self(keys.into_iter().map(|(hash, key)| (hash, Arc::new(key))).collect()))
+    }
+
+    /// True if the file has no token, and so admits nobody.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     pub(super) fn get(&self, hash: &TokenHash) -> Option<&Arc<Key>> {
@@ -195,6 +197,11 @@ mod tests {
     }
 
     #[test]
+    fn a_file_may_have_no_token() {
+        assert!(KeysByToken::parse(b"# a t\n").unwrap().is_empty());
+    }
+
+    #[test]
     fn only_clients_that_may_infer_are_rivals() {
         for (content, has_rivals) in [("a t\nb t", true), ("a t\nb report:t", false)] {
             let keys = KeysByToken::parse(content.as_bytes()).unwrap();
@@ -229,7 +236,6 @@ mod tests {
     #[test]
     fn rejects_invalid_files_without_quoting_a_token() {
         for (content, part) in [
-            ("", "no token"),
             ("a t\nsecret", "line 2 has no tenant"),
             ("secret t,,u", "line 1 has an empty tenant"),
             ("secret name=a", "line 1 has no tenant"),

@@ -16,7 +16,7 @@ impl TokenSet {
     /// Parses the content of a token file.
     ///
     /// # Errors
-    /// There is no token, too many, or an invalid one. The error never contains a token.
+    /// There are too many tokens, or an invalid one. The error never contains a token.
     pub fn parse(content: &[u8]) -> Result<Self, TokenFileError> {
         let mut hashes = Vec::new();
         for (number, token) in token_lines(content)? {
@@ -26,7 +26,12 @@ impl TokenSet {
             }
             hashes.push(token_hash(token));
         }
-        if hashes.is_empty() { Err(TokenFileError::NoToken) } else { Ok(Self(hashes)) }
+        Ok(Self(hashes))
+    }
+
+    /// True if the file has no token, and so admits nobody.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     /// True if the set contains the token. Takes the same time for every token.
@@ -52,14 +57,16 @@ mod tests {
     }
 
     #[test]
+    fn a_file_without_tokens_admits_nobody() {
+        for content in ["", "# only this\n"] {
+            let set = TokenSet::parse(content.as_bytes()).unwrap();
+            assert!(set.is_empty() && !set.contains(content.trim()), "{content}");
+        }
+    }
+
+    #[test]
     fn rejects_invalid_files_without_quoting_a_token() {
-        for (content, part) in [
-            (&b""[..], "no token"),
-            (b"# only this\n", "no token"),
-            (b"good\nsec ret", "line 2"),
-            (b"s\xc3\xa9cret", "line 1"),
-            (b"\xff", "UTF-8"),
-        ] {
+        for (content, part) in [(&b"good\nsec ret"[..], "line 2"), (b"s\xc3\xa9cret", "line 1"), (b"\xff", "UTF-8")] {
             let error = TokenSet::parse(content).unwrap_err().to_string();
             assert!(error.contains(part), "{error}");
             // Both invalid tokens end in "ret".

@@ -26,8 +26,12 @@ impl Credentials {
         findings
     }
 
-    /// Logs a warning for each port that other machines can use without authentication or encryption.
+    /// Logs a warning for each port that other machines can use without authentication or encryption, and for each
+    /// token file without tokens.
     pub fn log_warnings(&self, config: &Config) {
+        for value in self.reloadables() {
+            value.warn_if_empty();
+        }
         let settings = &config.settings;
         let is_exposed = |addr: std::net::SocketAddr| !addr.ip().is_loopback();
         let Settings { grpc_addr, internal_addr, node_addr, .. } = *settings;

@@ -67,14 +67,26 @@ impl StartupFiles {
         flag: &'static str,
         parse: fn(&[u8]) -> Result<T, E>,
     ) -> Result<Option<Arc<Reloadable<T>>>, LoadError> {
+        self.open_tokens(config, flag, parse, |_| false)
+    }
+
+    /// Like [`StartupFiles::open`], for a file with the tokens of callers. See [`Reloadable::open_tokens`].
+    fn open_tokens<T: Send + Sync + 'static, E: Into<BoxError> + 'static>(
+        &mut self,
+        config: &Config,
+        flag: &'static str,
+        parse: fn(&[u8]) -> Result<T, E>,
+        is_empty: fn(&T) -> bool,
+    ) -> Result<Option<Arc<Reloadable<T>>>, LoadError> {
         let files = configured_files(config, [flag]);
         if files.is_empty() {
             return Ok(None);
         }
-        let value = Reloadable::open(files, move |contents: &[FileContent]| match contents {
+        let build = move |contents: &[FileContent]| match contents {
             [content] => Ok(parse(&content.bytes).map_err(|error| content.error(error))?),
             _ => Err(anyhow!("--{flag}: expected one file")),
-        })?;
+        };
+        let value = Reloadable::open_tokens(files, build, is_empty)?;
         self.reloadables.push(value.clone());
         Ok(Some(value))
     }
@@ -105,10 +117,12 @@ impl Credentials {
         for port in grpc.iter().chain(&internal).chain(&node) {
             startup_files.reloadables.push(port.configs.clone());
         }
-        let policy = startup_files.open(config, "policy-token-file", TokenSet::parse)?;
-        let controller = startup_files.open(config, "controller-token-file", TokenSet::parse)?;
+        let policy = startup_files.open_tokens(config, "policy-token-file", TokenSet::parse, TokenSet::is_empty)?;
+        let controller =
+            startup_files.open_tokens(config, "controller-token-file", TokenSet::parse, TokenSet::is_empty)?;
         let reviewer = open_token_reviewer(config, &mut startup_files)?;
-        let tenants = startup_files.open(config, "tenant-token-file", KeysByToken::parse)?;
+        let tenants =
+            startup_files.open_tokens(config, "tenant-token-file", KeysByToken::parse, KeysByToken::is_empty)?;
         let mut api_keys = Vec::new();
         for flag in config.extension.iter().flat_map(|extension| extension.key_flags) {
             api_keys.push(ApiKey::open(config, flag)?);

@@ -52,9 +52,9 @@ async fn checks_the_tokens_of_each_path_before_anything_else() {
         server.status_with_token("DELETE", "/policy", "old-p", "").await == 401
     })
     .await;
-    files.write("policy", "");
+    files.write("policy", "not a token");
     let failed_reloads = "prefixd_file_reloads_total{file=\"policy-token-file\",result=\"error\"}";
-    wait_until("the reload of an empty file fails", async || server.metric(failed_reloads).await == Some(1.0)).await;
+    wait_until("the reload of an invalid file fails", async || server.metric(failed_reloads).await == Some(1.0)).await;
     assert_eq!(
         server.status_with_token("DELETE", "/policy", "new-p", "").await,
         405,
@@ -66,6 +66,39 @@ async fn checks_the_tokens_of_each_path_before_anything_else() {
             wait_until(&token, async || server.status_with_token("DELETE", path, &token, "").await == 405).await;
         }
     }
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn deleting_the_last_token_revokes_it_and_the_node_still_starts() {
+    let files = TestFiles::new();
+    let tenants = files.write("tenants", "one t\n");
+    let policy = files.write("policy", "p\n");
+    let controller = files.write("controller", "c\n");
+    let flags = [
+        ("tenant_token_file", &*tenants),
+        ("policy_token_file", &*policy),
+        ("controller_token_file", &*controller),
+        ("reload_interval", "20ms"),
+    ];
+    let are_refused = async |server: &Server| {
+        let result = server.client().await.lookup_route(with_token(lookup("p"), "one")).await;
+        [
+            result.is_err_and(|status| status.code() == Code::Unauthenticated),
+            server.status_with_token("DELETE", "/policy", "p", "").await == 401,
+            server.status_with_token("DELETE", "/snapshot", "c", "").await == 401,
+        ]
+    };
+    let server = Server::start_with(&flags).await;
+    assert_eq!(are_refused(&server).await, [false; 3]);
+    for name in ["tenants", "policy", "controller"] {
+        files.write(name, "# no token is left\n");
+    }
+    wait_until("the tokens are revoked", async || are_refused(&server).await == [true; 3]).await;
+    server.stop().await;
+
+    let server = Server::start_with(&flags).await;
+    assert_eq!(are_refused(&server).await, [true; 3]);
     server.stop().await;
 }
 

@@ -70,6 +70,8 @@ pub struct Key {
     pub tenants: BTreeMap<Right, BTreeSet<Box<str>>>,
     /// Keys with different salts share no cached prompt.
     pub salt: Option<Arc<str>>,
+    /// True if the key, unless it has a `salt`, gets the salt of its tenant on the operator's engines.
+    pub uses_tenant_salt: bool,
     /// True if the key may use the operator's engines while its tenant has none of its own.
     pub shares_engines: bool,
     /// The key's share of a saturated pool, relative to other keys. `None` counts as 1.

@@ -32,7 +32,7 @@ pub(crate) fn added_bytes(fields: &[Field]) -> usize {
 #[derive(Default)]
 pub(crate) struct Rules {
     pub(crate) removes_instructions: bool,
-    /// Salt of the client's key. It is combined with the salt in the body.
+    /// Salt of the client's key or tenant. It is combined with the salt in the body.
     pub(crate) salt: Option<Arc<str>>,
     /// Id under which the engine is to store its response.
     pub(crate) response_id: Option<String>,

@@ -41,6 +41,11 @@ impl KeysByToken {
             }
         }
         mark_rivals(&mut keys);
+        if !has_several_inferring_tenants(&keys) {
+            for key in keys.values_mut() {
+                key.uses_tenant_salt = false;
+            }
+        }
         assign_default_priority(&mut keys);
         Ok(Self(keys.into_iter().map(|(hash, key)| (hash, Arc::new(key))).collect()))
     }
@@ -64,6 +69,13 @@ fn mark_rivals(keys: &mut HashMap<TokenHash, Key>) {
     }
 }
 
+/// True if more than one tenant may send inference requests, so that their prompts may meet in an engine's cache.
+fn has_several_inferring_tenants(keys: &HashMap<TokenHash, Key>) -> bool {
+    let tenants = keys.values().filter_map(|key| key.tenants.get(&Right::Infer)).flatten();
+    let tenants: HashSet<&str> = tenants.map(|tenant| &**tenant).collect();
+    tenants.len() > 1 || tenants.contains(ANY_TENANT)
+}
+
 /// If any key has a priority, all keys need one: a key without could outrank the others through the priority header.
 fn assign_default_priority(keys: &mut HashMap<TokenHash, Key>) {
     if keys.values().any(|key| key.priority.is_some()) {
@@ -75,7 +87,7 @@ fn assign_default_priority(keys: &mut HashMap<TokenHash, Key>) {
 
 /// Returns a key without rights. Its name is empty until [`add_line`] has read its first line.
 fn new_key(token: &str) -> Key {
-    Key { client: ClientId::of_token(token), shares_engines: true, ..Key::default() }
+    Key { client: ClientId::of_token(token), shares_engines: true, uses_tenant_salt: true, ..Key::default() }
 }
 
 /// Adds the tenants and the options of a line to a key, and returns the number of tenants.
@@ -112,6 +124,7 @@ fn set_option(key: &mut Key, option: &str, value: &str) -> Result<(), LineError>
             key.client = ClientId::of_name(value);
         }
         "salt" if !value.is_empty() => key.salt = Some(value.into()),
+        "cache" if value == "shared" => key.uses_tenant_salt = false,
         "engines" if value == "own" => key.shares_engines = false,
         "weight" => key.weight = Some(value.parse::<NonZeroU16>().map_err(|_| LineError::InvalidWeight)?),
         "priority" => key.priority = Some(value.parse().map_err(|_| LineError::InvalidPriority)?),
@@ -181,6 +194,11 @@ mod tests {
     }
 
     #[test]
+    fn a_file_may_have_no_token() {
+        assert!(KeysByToken::parse(b"# a t\n").unwrap().is_empty());
+    }
+
+    #[test]
     fn limits_the_number_of_tokens() {
         let content: String = (0..=MAX_TOKENS).map(|number| format!("token-{number} t\n")).collect();
         let result = KeysByToken::parse(content.as_bytes());
@@ -197,15 +215,26 @@ mod tests {
     }
 
     #[test]
-    fn a_file_may_have_no_token() {
-        assert!(KeysByToken::parse(b"# a t\n").unwrap().is_empty());
-    }
-
-    #[test]
     fn only_clients_that_may_infer_are_rivals() {
         for (content, has_rivals) in [("a t\nb t", true), ("a t\nb report:t", false)] {
             let keys = KeysByToken::parse(content.as_bytes()).unwrap();
             assert_eq!(keys.get(&token_hash("a")).unwrap().has_rivals, has_rivals, "{content}");
+        }
+    }
+
+    #[test]
+    fn tenants_have_salts_only_if_several_may_infer() {
+        for (content, expected) in [
+            ("a t\nb t", false),
+            ("a t\nb report:u,admin:*", false),
+            ("a t\nb infer:u", true),
+            ("a t,u", true),
+            ("a infer:*", true),
+            ("a t cache=shared\nb u", false),
+            ("a t\nb u cache=shared", true),
+        ] {
+            let keys = KeysByToken::parse(content.as_bytes()).unwrap();
+            assert_eq!(keys.get(&token_hash("a")).unwrap().uses_tenant_salt, expected, "{content}");
         }
     }
 
@@ -241,6 +270,7 @@ mod tests {
             ("secret name=a", "line 1 has no tenant"),
             ("a t secret=1", "line 1 has an invalid option"),
             ("a t salt=", "line 1 has an invalid option"),
+            ("a t cache=own", "cache=shared"),
             ("a t weight=0", "a weight outside"),
             ("a t weight=1.5", "a weight outside"),
             ("a t priority=256", "a priority outside"),

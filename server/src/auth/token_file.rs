@@ -33,7 +33,7 @@ pub enum LineError {
     InvalidWeight,
     #[error("has a priority outside 0 to 255")]
     InvalidPriority,
-    #[error("has an invalid option; expected name=NAME, salt=TEXT, weight=N, priority=N or engines=own")]
+    #[error("has an invalid option; expected name=NAME, salt=TEXT, cache=shared, weight=N, priority=N or engines=own")]
     InvalidOption,
     #[error("names a tenant for the metrics, which cover all tenants; expected metrics:*")]
     MetricsForOneTenant,

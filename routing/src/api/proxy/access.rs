@@ -12,6 +12,14 @@ use std::sync::Arc;
 /// Header in which Anthropic's clients send their key.
 pub(super) const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 
+/// The engines and the cached prompts that a request may use.
+pub(super) struct Access {
+    /// The tenant of the engines.
+    pub(super) tenant: Arc<Tenant>,
+    /// The salt of the key, or else that of its tenant if the engines are the operator's.
+    pub(super) salt: Option<Arc<str>>,
+}
+
 impl Proxy {
     /// The key in the token file that a request has, in either of the headers that clients use.
     pub(super) fn key(&self, headers: &HeaderMap) -> Option<Arc<Key>> {
@@ -30,23 +38,24 @@ impl Proxy {
         if key.allows(Right::Metrics, ANY_TENANT) { Ok(()) } else { Err(ProxyError::Forbidden("metrics")) }
     }
 
-    /// Checks that a request has a right, and returns the tenant of its engines. `named` is the tenant in its path.
-    pub(super) fn authorize(
-        &self,
-        key: Option<&Key>,
-        right: Right,
-        named: Option<&str>,
-    ) -> Result<Arc<Tenant>, ProxyError> {
-        let name = match key {
-            Some(key) => self.tenant_of_key(key, right, named)?,
+    /// Checks that a request has a right. `named` is the tenant in its path.
+    pub(super) fn authorize(&self, key: Option<&Key>, right: Right, named: Option<&str>) -> Result<Access, ProxyError> {
+        let (name, salt) = match key {
+            Some(key) => self.tenant_and_salt(key, right, named)?,
             None if self.config.requires_key => return Err(ProxyError::Unauthenticated),
             None if right == Right::Admin => return Err(ProxyError::PathNotAllowed),
-            None => named.unwrap_or(&self.config.tenant),
+            None => (named.unwrap_or(&self.config.tenant), None),
         };
-        self.router.pools().tenant(name).ok_or(Reason::NoEngine.into())
+        let tenant = self.router.pools().tenant(name).ok_or(Reason::NoEngine)?;
+        Ok(Access { tenant, salt })
     }
 
-    fn tenant_of_key<'a>(&'a self, key: &'a Key, right: Right, named: Option<&'a str>) -> Result<&'a str, ProxyError> {
+    fn tenant_and_salt<'a>(
+        &'a self,
+        key: &'a Key,
+        right: Right,
+        named: Option<&'a str>,
+    ) -> Result<(&'a str, Option<Arc<str>>), ProxyError> {
         let operator = &*self.config.tenant;
         let own = named.unwrap_or_else(|| key.default_tenant(right, operator));
         if !key.allows(right, own) {
@@ -59,9 +68,11 @@ impl Proxy {
         let pools = self.router.pools();
         let may_share = right == Right::Infer && key.shares_engines;
         if own != operator && may_share && pools.has_operator_pools() && !pools.has_registrations(own) {
-            Ok(operator)
+            // The space keeps this salt distinct from every salt in the token file.
+            let tenant_salt = || key.uses_tenant_salt.then(|| format!("tenant {own}").into());
+            Ok((operator, key.salt.clone().or_else(tenant_salt)))
         } else {
-            Ok(own)
+            Ok((own, key.salt.clone()))
         }
     }
 }

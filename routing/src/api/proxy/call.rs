@@ -1,6 +1,6 @@
 //! A client's request without its body: its tenant, its pool, and the headers to forward.
 
-use crate::api::proxy::access::API_KEY;
+use crate::api::proxy::access::{API_KEY, Access};
 use crate::api::proxy::error::{ErrorForm, ProxyError};
 use crate::api::proxy::shares::Share;
 use crate::api::proxy::upload::Received;
@@ -40,6 +40,8 @@ pub(super) struct Call {
     pub(super) key: Option<Arc<Key>>,
     /// Otherwise the client's Authorization header, which the engines get.
     pub(super) authorization: Option<Arc<str>>,
+    /// See [`Access::salt`].
+    pub(super) salt: Option<Arc<str>>,
     pub(super) client: Client,
     /// The headers that engines get.
     pub(super) headers: HeaderMap,
@@ -77,16 +79,16 @@ impl Call {
             return Err(ProxyError::InvalidPath);
         }
         let right = if config.paths.contain(&method, uri.path()) { Right::Infer } else { Right::Admin };
-        let tenant = proxy.authorize(key.as_deref(), right, named);
+        let access = proxy.authorize(key.as_deref(), right, named);
         // An administrator who names an engine may call any of its paths.
-        let may_be_mistake = match &tenant {
+        let may_be_mistake = match &access {
             Ok(_) => right == Right::Admin && !headers.contains_key(headers::ENGINE),
             Err(error) => matches!(error, ProxyError::PathNotAllowed),
         };
         if may_be_mistake && let Some(error) = paths::mistake(uri.path()) {
             return Err(error);
         }
-        let tenant = tenant?;
+        let Access { tenant, salt } = access?;
         // With `?reload`, llama.cpp would change its models.
         if right == Right::Infer && paths::lists_models(uri.path().trim_end_matches('/')) {
             uri = uri.path().parse().unwrap_or_default();
@@ -102,7 +104,7 @@ impl Call {
         let mut client = router.admission().http_client(&headers);
         let mut share = None;
         if let Some(key) = &key {
-            if key.salt.is_some() && Kind::is_path_without_salts(uri.path()) {
+            if salt.is_some() && Kind::is_path_without_salts(uri.path()) {
                 return Err(ProxyError::SaltUnsupported);
             }
             client = client.with_key(key);
@@ -121,6 +123,7 @@ impl Call {
             administered,
             key,
             authorization,
+            salt,
             client,
             headers,
             has_own_id,
@@ -142,8 +145,8 @@ impl Call {
 
     /// Checks the key and the salt for an engine that would ignore them on a native path.
     pub(super) async fn check_native_path(&self, path: &str, engine: &Engine) -> Result<(), ProxyError> {
-        if let Some(key) = &self.key {
-            let loses_salt = key.salt.is_some() && engine.kind().profile().paths_ignoring_salt.contains(&path);
+        if self.key.is_some() {
+            let loses_salt = self.salt.is_some() && engine.kind().profile().paths_ignoring_salt.contains(&path);
             return if loses_salt { Err(ProxyError::SaltUnsupported) } else { Ok(()) };
         }
         // The kind of an engine that requires a key may be unknown.
@@ -189,7 +192,7 @@ impl Call {
         let api = api_of_path(self.uri.path());
         let mut rules = Rules {
             removes_instructions: !self.is_trusted,
-            salt: self.key.as_ref().and_then(|key| key.salt.clone()),
+            salt: self.salt.clone(),
             requires_author: self.key.is_some(),
             ..Rules::default()
         };

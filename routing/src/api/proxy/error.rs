@@ -21,7 +21,9 @@ pub(super) enum ProxyError {
     UnconfirmedKey,
     #[error("the key lacks the right {0}: for this tenant")]
     Forbidden(&'static str),
-    #[error("the key has a cache salt, which this API would ignore")]
+    #[error(
+        "this API would ignore the key's cache salt: it needs a key with the option cache=shared and without salt="
+    )]
     SaltUnsupported,
     #[error("this is not an inference path: it needs a key with the right admin:, or an entry in --proxy-paths")]
     PathNotAllowed,

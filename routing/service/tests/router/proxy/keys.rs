@@ -75,7 +75,7 @@ async fn instructions_for_engines_pass_only_from_trusted_clients() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_with_different_salts_share_no_prompt() {
-    let mut site = Site::with_tokens(&["m"], "a team-a salt=a\nb team-b salt=b\nc team-c", &[]).await;
+    let mut site = Site::with_tokens(&["m"], "a team-a salt=a\nb team-b salt=b\nc team-c cache=shared", &[]).await;
     let chat = json!({"model": "m", "messages": [{"role": "user", "content": "word ".repeat(1_000)}]}).to_string();
     let salted = at_engine(&mut site, CHAT, &[("x-api-key", "a")], chat.clone(), true).await;
     for (key, is_known) in [("a", true), ("b", false), ("c", false)] {
@@ -87,6 +87,43 @@ async fn keys_with_different_salts_share_no_prompt() {
     assert_ne!(copied["cache_salt"], salted["cache_salt"]);
     let forged = site.send("POST", CHAT, &[("x-api-key", "c")], salted.to_string());
     assert_eq!(site.answer_all(forged, StatusCode::OK).await.status(), StatusCode::BAD_REQUEST);
+}
+
+/// The salt that an engine gets with a chat; null if there is none.
+async fn salt_at_engine(site: &mut Site, prefix: &str, key: &str) -> Value {
+    let chat = json!({"model": "m", "messages": [{"role": "user", "content": "Hello"}]}).to_string();
+    at_engine(site, &format!("{prefix}{CHAT}"), &[("x-api-key", key)], chat, true).await["cache_salt"].take()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tenants_that_share_engines_have_different_salts() {
+    let tokens = "a team-a\na2 team-a\nb team-b\nany *\nshared team-b cache=shared\noperator default\n\
+                  x team-a salt=team-a\ny team-b salt=team-a";
+    let mut site = Site::with_tokens(&["m"], tokens, &[]).await;
+    let a = salt_at_engine(&mut site, "", "a").await;
+    let b = salt_at_engine(&mut site, "", "b").await;
+    let x = salt_at_engine(&mut site, "", "x").await;
+    assert!(a.is_string() && b.is_string() && a != b && a != x, "{a} {b} {x}");
+    for (prefix, key, expected) in [
+        ("", "a2", &a),
+        ("/t/team-a", "any", &a),
+        ("/t/team-b", "any", &b),
+        ("", "y", &x),
+        ("", "shared", &Value::Null),
+        ("", "operator", &Value::Null),
+    ] {
+        assert_eq!(salt_at_engine(&mut site, prefix, key).await, *expected, "{prefix} {key}");
+    }
+
+    let refused = site.send("POST", "/api/chat", &[("x-api-key", "a")], r#"{"model": "m"}"#).await.unwrap();
+    assert_eq!(refused.status(), StatusCode::FORBIDDEN);
+    assert!(String::from_utf8_lossy(&bytes(refused.into_body()).await).contains("cache=shared"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_only_tenant_has_no_salt() {
+    let mut site = Site::with_tokens(&["m"], "a team\nb team\nsidecar report:other", &[]).await;
+    assert_eq!(salt_at_engine(&mut site, "", "a").await, Value::Null);
 }
 
 #[tokio::test(flavor = "multi_thread")]

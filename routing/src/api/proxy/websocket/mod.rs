@@ -100,9 +100,8 @@ async fn connect(exchange: &mut Exchange) -> Result<Accepted, ProxyError> {
     if !call.client.is_doubtful() {
         exchange.protection.begin();
     }
-    let has_salt = call.key.as_ref().is_some_and(|key| key.salt.is_some());
-    if has_salt && api_of_path(call.uri.path()) != Api::Responses {
-        return Err(unavailable("the key has a cache salt, for which this API has no field"));
+    if call.salt.is_some() && api_of_path(call.uri.path()) != Api::Responses {
+        return Err(unavailable(ProxyError::SaltUnsupported.to_string()));
     }
     let model = model_in_query(call.uri.query().unwrap_or_default());
     if model.is_empty() && call.pool.is_none() && has_several_models(&call.tenant) {

@@ -295,10 +295,12 @@ impl Session {
     /// Checks that the key of the handshake still has its right and its salt. The token file may have changed.
     fn check_key(&self) -> Result<(), End> {
         let Exchange { worker, call, .. } = &*self.exchange;
-        let Some(original) = &call.key else { return Ok(()) };
+        if call.key.is_none() {
+            return Ok(());
+        }
         let key = worker.proxy.key(&self.head.headers).ok_or(ProxyError::Unauthenticated)?;
-        let tenant = worker.proxy.authorize(Some(&key), Right::Infer, split_tenant(&self.head.uri).0)?;
-        if key.salt == original.salt && tenant.name == call.tenant.name { Ok(()) } else { Err(RECONNECT) }
+        let access = worker.proxy.authorize(Some(&key), Right::Infer, split_tenant(&self.head.uri).0)?;
+        if access.salt == call.salt && access.tenant.name == call.tenant.name { Ok(()) } else { Err(RECONNECT) }
     }
 
     /// Applies the rules for bodies to a message, unless it is binary data such as audio.

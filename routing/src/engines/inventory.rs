@@ -86,6 +86,8 @@ pub(crate) struct Pools {
     /// The pools of the settings, and the ids of their engines.
     pub(crate) configured: Arc<DefinedPools>,
     pub(crate) configured_engines: HashSet<Arc<str>>,
+    /// The ids of the engines that the operator has listed in the default pool, or added to it.
+    listed_in_default: HashSet<Arc<str>>,
     /// All replicas: pool members, replicas that only gateways name, and removed replicas. The list may contain
     /// duplicates.
     pub(crate) known: Vec<Arc<Replica>>,
@@ -110,6 +112,12 @@ impl Pools {
         let of_sidecars = undefined.iter().filter(|replica| !replica.is_from_node);
         let defined = self.defined.iter().flat_map(|(name, all)| all.iter().map(move |one| (name.as_str(), one)));
         of_sidecars.map(|replica| (DEFAULT_POOL, replica)).chain(defined)
+    }
+
+    /// True if the operator has put a member of a pool there. The default pool may also have members that have only
+    /// registered, or that are listed in another pool.
+    pub(crate) fn is_listed_in(&self, pool: &str, member: &Replica) -> bool {
+        pool != DEFAULT_POOL || self.listed_in_default.contains(&member.engine.id)
     }
 
     /// Number of [`Pools::all`].
@@ -300,6 +308,7 @@ impl Inventory {
             defined,
             configured,
             configured_engines: listed.configured,
+            listed_in_default: listed.pools.remove(DEFAULT_POOL).unwrap_or_default().into_keys().collect(),
             roles: listed.roles,
             known,
             by_key,

@@ -259,7 +259,8 @@ impl Tenant {
         let keys: HashSet<&str> = replicas.iter().map(|replica| &*replica.key).collect();
         let mut pool_names: HashMap<&str, &str> = HashMap::new();
         for (name, members) in &pools.defined {
-            if let Some(model) = members.iter().find_map(|replica| replica.base_model()) {
+            let mut listed = members.iter().filter(|replica| pools.is_listed_in(name, replica));
+            if let Some(model) = listed.find_map(|replica| replica.base_model()) {
                 self.models.of_pool.insert(name.clone(), model);
             }
             for replica in members {

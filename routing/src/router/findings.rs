@@ -145,7 +145,8 @@ fn refused_key(pools: &Pools, have_clients_tokens: bool) -> Option<Finding> {
 /// Reports that added engines alone form the default pool, and so take the requests of a pool in the settings.
 fn bypassed_pool(pools: &Pools) -> Option<Finding> {
     let default_pool = pools.defined.get(DEFAULT_POOL).filter(|_| !pools.configured.contains(DEFAULT_POOL))?;
-    let models: BTreeSet<String> = default_pool.iter().filter_map(|replica| replica.base_model()).collect();
+    let added = default_pool.iter().filter(|replica| pools.is_listed_in(DEFAULT_POOL, replica));
+    let models: BTreeSet<String> = added.filter_map(|replica| replica.base_model()).collect();
     let mut configured = pools.members().filter(|(pool, _)| pools.configured.contains(pool));
     let (pool, _) =
         configured.find(|(_, replica)| replica.base_model().is_some_and(|model| models.contains(&model)))?;

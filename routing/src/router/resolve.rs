@@ -45,7 +45,7 @@ pub(super) struct Resolved<'a> {
     fingerprint: OnceLock<u64>,
 }
 
-/// How likely a pool has a model, the most likely first.
+/// How likely the listed engines of a pool have a model, the most likely first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Likelihood {
     Serves,
@@ -54,7 +54,11 @@ enum Likelihood {
     /// Its engines have left, and had the model.
     HasServed,
     MayServe,
+    /// Only engines that aren't listed in the pool have it, or had it.
+    Unlisted,
     Unlikely,
+    /// It has no engine now, but takes a request that would otherwise go to unlisted engines without the model.
+    Empty,
 }
 
 impl<'a> Resolved<'a> {
@@ -196,6 +200,9 @@ impl<'a> Resolved<'a> {
                 replicas.extend(members.replicas);
             }
         }
+        if in_any_pool {
+            replicas.retain(|replica| !is_outranked(&self.tenant, replica));
+        }
         if let Some(serving) = filter::serving(&replicas, &self.model).filter(|_| !self.model.is_empty()) {
             replicas = serving.replicas;
         }
@@ -280,18 +287,21 @@ fn pool_names(pools: &Pools) -> impl Iterator<Item = Option<&str>> {
     [None].into_iter().chain(named.map(Some))
 }
 
-/// The first pool that has an engine.
+/// The first pool in which an engine is listed, or else the default pool.
 fn pool_of_engine(tenant: &Tenant, engine: &Engine) -> Option<String> {
-    for name in pool_names(&tenant.pools()) {
+    let pools = tenant.pools();
+    for name in pool_names(&pools) {
+        let pool = pools.configured.name(name);
         let Ok(members) = members(tenant, name, None, Freshness::Current) else { continue };
-        if members.replicas.iter().any(|replica| replica.engine.id == engine.id) {
+        if members.replicas.iter().any(|replica| replica.engine.id == engine.id && pools.is_listed_in(pool, replica)) {
             return name.map(str::to_owned);
         }
     }
     None
 }
 
-/// The first pool that has a model, or else the first that may have it.
+/// The first pool that has a model, or else the first that may have it. Engines that have only registered get a model
+/// only if they have it, and no listed engine may have it.
 pub(super) fn pool_of_model(tenant: &Tenant, model: &str) -> Option<String> {
     let pools = tenant.pools();
     // Without a named pool, there is no choice.
@@ -307,19 +317,41 @@ pub(super) fn pool_of_model(tenant: &Tenant, model: &str) -> Option<String> {
     pool
 }
 
+/// True if an engine has only registered, and listed pools get the requests for all its models.
+pub(crate) fn is_outranked(tenant: &Tenant, replica: &Replica) -> bool {
+    if replica.engine.is_listed() {
+        return false;
+    }
+    let mut models = replica.engine.model_names().into_iter().flatten().chain(replica.base_model());
+    models.all(|model| pool_of_model(tenant, &model).is_some())
+}
+
 fn likeliest_pool(tenant: &Tenant, pools: &Pools, model: &str) -> Option<String> {
     let mut rated = Vec::new();
+    let mut has_unlisted = false;
     for name in pool_names(pools) {
-        if let Ok(members) = members(tenant, name, None, Freshness::Current) {
-            rated.push((likelihood(&members.replicas, model), name));
+        let pool = pools.configured.name(name);
+        let replicas = members(tenant, name, None, Freshness::Current).map(|members| members.replicas);
+        let (listed, unlisted): (Replicas, Replicas) =
+            replicas.unwrap_or_default().into_iter().partition(|replica| pools.is_listed_in(pool, replica));
+        if !listed.is_empty() {
+            rated.push((likelihood(&listed, model), name));
+        } else if has_unlisted {
+            rated.push((Likelihood::Empty, name));
         }
-        let pool = name.unwrap_or(DEFAULT_POOL);
+        has_unlisted |= !unlisted.is_empty();
+        if unlisted.iter().any(|replica| replica.has_served(model) == Some(true)) {
+            rated.push((Likelihood::Unlisted, name));
+        }
+        if tenant.models.of_pool.get(pool).is_none_or(|latest| latest != model) {
+            continue;
+        }
         // A reload may have just replaced the default pool by a pool whose models aren't known yet.
-        let is_new =
-            |replica: &Arc<Replica>| replica.engine.condition() == Condition::Unknown || may_serve(replica, model);
-        let may_be_replaced = || !pools.defined.contains_key(pool) && pools.all().any(is_new);
-        if tenant.models.of_pool.get(pool).is_some_and(|latest| latest == model) && !may_be_replaced() {
+        let is_new = |replica: &Arc<Replica>| replica.engine.condition() == Condition::Unknown;
+        if pools.defined.contains_key(pool) {
             rated.push((Likelihood::HasServed, name));
+        } else if !pools.all().any(is_new) {
+            rated.push((Likelihood::Unlisted, name));
         }
     }
     let (_, name) = rated.into_iter().min_by(|a, b| a.0.cmp(&b.0))?;

@@ -10,6 +10,7 @@ use crate::engines::engine::Engine;
 use crate::engines::probe::{MAX_MODELS_BYTES, TIMEOUT};
 use crate::engines::tenant::Tenant;
 use crate::pick::Role;
+use crate::router::resolve::is_outranked;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::{ACCEPT_ENCODING, CONTENT_LENGTH, ETAG};
@@ -115,7 +116,8 @@ async fn ask(client: &StreamingClient, engine: &Engine, mut request: Request) ->
 }
 
 /// The healthy engines, or all engines if none is healthy, grouped by their models. An engine whose models are unknown
-/// is a group by itself. Prefill engines come last, since the decode engines determine a model's limits.
+/// is a group by itself. The first group with a model determines its limits, so listed engines come before the others,
+/// and decode engines before prefill engines.
 pub(super) fn groups(tenant: &Tenant, pool: Option<&str>, asks_each: bool) -> Result<Vec<Vec<Arc<Engine>>>, Reason> {
     let pools = tenant.pools();
     let named = pool.map(|name| pools.defined.get(name).ok_or(Reason::UnknownPool)).transpose()?;
@@ -127,6 +129,7 @@ pub(super) fn groups(tenant: &Tenant, pool: Option<&str>, asks_each: bool) -> Re
     };
     let engines: BTreeMap<_, _> = replicas
         .into_iter()
+        .filter(|replica| named.is_some() || !is_outranked(tenant, replica))
         .map(|replica| ((replica.role == Role::Prefill, &replica.engine.id), &replica.engine))
         .collect();
     let works = |engine: &Engine| engine.condition().problem().is_none();
@@ -134,7 +137,7 @@ pub(super) fn groups(tenant: &Tenant, pool: Option<&str>, asks_each: bool) -> Re
     let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for ((is_prefill, id), engine) in engines.into_iter().filter(|(_, engine)| !any_works || works(engine)) {
         let models = engine.model_names().filter(|_| !asks_each).ok_or(id);
-        groups.entry((is_prefill, models)).or_default().push(Arc::clone(engine));
+        groups.entry((!engine.is_listed(), is_prefill, models)).or_default().push(Arc::clone(engine));
     }
     Ok(groups.into_values().take(MAX_ENGINES).collect())
 }

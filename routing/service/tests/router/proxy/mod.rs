@@ -18,6 +18,7 @@ mod site;
 mod sticky;
 mod token_ids;
 mod transparency;
+mod unlisted;
 mod websockets;
 
 use crate::start_node;

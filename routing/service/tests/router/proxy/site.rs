@@ -54,6 +54,7 @@ pub async fn expect_text(body: &mut Body, text: &str) {
 pub struct Site {
     pub server: Server,
     pub engines: Vec<SocketAddr>,
+    arrived: mpsc::UnboundedSender<Arrival>,
     arrivals: mpsc::UnboundedReceiver<Arrival>,
     /// The stub and the model of each engine.
     stubs: HashMap<SocketAddr, (StubEngine, &'static str)>,
@@ -76,11 +77,20 @@ impl Site {
         }
         let server =
             start_node(&[&[("engines", &*listed.join(",")), ("proxy_addr", "127.0.0.1:0")], flags].concat()).await;
-        let site = Self { server, engines, arrivals, stubs };
+        let site = Self { server, engines, arrived, arrivals, stubs };
         for engine in &site.engines {
             site.wait_for_condition(*engine, "healthy").await;
         }
         site
+    }
+
+    /// Starts an engine of which the node knows nothing.
+    pub fn start_unlisted(&mut self, model: &'static str) -> SocketAddr {
+        let stub = start_engine(model);
+        stub.intercept(is_answered_by_test, self.arrived.clone());
+        let address = stub.address;
+        self.stubs.insert(address, (stub, model));
+        address
     }
 
     /// Waits until the node has found an engine in a condition.

@@ -156,6 +156,12 @@ impl BaseUrl {
         self.host() == "localhost" || self.ip().is_some_and(|ip| ip.is_loopback())
     }
 
+    /// True if the URL leads every caller to the caller's own machine: its host is loopback, `0.0.0.0` or `::`.
+    pub fn means_own_machine(&self) -> bool {
+        let ip = self.ip().map(|ip| ip.to_canonical());
+        self.is_loopback() || ip.is_some_and(|ip| ip.is_loopback() || ip.is_unspecified())
+    }
+
     /// Appends the path of a request to [`BaseUrl::path`], and percent-encodes it and the query.
     pub(crate) fn request_target(&self, path: &str, query: Option<&str>) -> String {
         let mut url = self.url.clone();

@@ -219,17 +219,24 @@ fn check_id(field: &'static str, id: &str) -> Result<(), InvalidMessage> {
 /// Converts the registered engines of one tenant and model to the messages for gateways and operators.
 pub fn registered_replicas(summaries: Vec<EngineSummary>) -> Vec<RegisteredReplica> {
     let mut by_address: HashMap<&str, Vec<&EngineSummary>> = HashMap::new();
-    for summary in &summaries {
+    for summary in summaries.iter().filter(|summary| !summary.engine.registration.info.address.is_empty()) {
         by_address.entry(&summary.engine.registration.info.address).or_default().push(summary);
     }
     let ranks: HashMap<String, _> =
         by_address.into_iter().map(|(address, engines)| (address.to_owned(), current_ranks(engines))).collect();
     let mut replicas = Vec::new();
     for summary in summaries {
-        let ranks = &ranks[&summary.engine.registration.info.address];
-        replicas.push(registered_replica(summary, ranks));
+        // Engines without an address are unrelated to each other.
+        let at_address = ranks.get(&summary.engine.registration.info.address).cloned();
+        let ranks = at_address.unwrap_or_else(|| current_ranks(vec![&summary]));
+        replicas.push(registered_replica(summary, &ranks));
     }
     replicas
+}
+
+/// Returns the id that the ranks of a sidecar's engine share; `None` if `replica_id` doesn't end with this rank.
+pub fn id_without_rank(replica_id: &str, rank: u32) -> Option<&str> {
+    replica_id.strip_suffix(&format!("-dp{rank}"))
 }
 
 /// Returns the data-parallel ranks at the address of some `engines`. Inactive engines may be left from an earlier

@@ -34,8 +34,8 @@ Exit code: 0 after SIGTERM or SIGINT, or if --check finds no problem; 1 if it fi
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
 Examples:
-  prefixd sidecar --engine http://127.0.0.1:8000 --server prefixd:9090 --check
-  prefixd sidecar --engine http://127.0.0.1:8000 --server prefixd:9090
+  prefixd sidecar --engine http://127.0.0.1:8000 --address http://gpu1:8000 --server prefixd:9090 --check
+  prefixd sidecar --engine http://127.0.0.1:8000 --address http://gpu1:8000 --server prefixd:9090
   prefixd sidecar --engine http://10.0.0.7:8000,http://10.0.0.8:8000 --server prefixd:9090";
 
 /// Flags of `prefixd sidecar`.
@@ -55,7 +55,8 @@ pub struct Args {
     /// Replica id of each engine, in the order of --engine [default: HOST:PORT of --address, or else of the engine]
     #[arg(long, value_name = "ID", env = "PREFIXD_REPLICA_ID", value_delimiter = ',')]
     replica_id: Vec<String>,
-    /// URL at which gateways reach each engine, in the order of --engine [default: the URL in --engine]
+    /// URL at which gateways reach each engine, in the order of --engine [default: the URL in --engine; none if
+    /// that is a loopback address and --server is not]
     #[arg(long, value_name = "URL", env = "PREFIXD_ADDRESS", value_delimiter = ',')]
     address: Vec<String>,
     /// Address of each engine's KV event socket, in the order of --engine [default: as the engine names it]
@@ -142,9 +143,15 @@ impl Args {
             if engines.iter().any(|other| other.replica_id == replica_id) {
                 bail!("two engines have the replica id {replica_id:?}: give each its own --replica-id");
             }
+            let address = match address {
+                Some(address) => address,
+                // Gateways on other machines would dial themselves.
+                None if api.url.means_own_machine() && !self.target.is_on_loopback() => String::new(),
+                None => api.to_string(),
+            };
             engines.push(EngineSettings {
                 replica_id,
-                address: address.unwrap_or_else(|| api.to_string()),
+                address,
                 tenant: self.tenant.clone(),
                 model: self.model.clone(),
                 hash_scheme: self.hash_scheme.clone(),
@@ -168,6 +175,9 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let cluster = RemoteCluster::new(args.target).map_err(usage)?;
     if args.check {
         return Ok(doctor::check_sidecar(&engines, &cluster.client()).await);
+    }
+    for engine in engines.iter().filter(|engine| engine.address.is_empty()) {
+        tracing::warn!(replica = engine.replica_id, "{}. {}", doctor::NO_ADDRESS, doctor::NAME_THE_ADDRESS);
     }
     // With huge pages, the allocator would keep 2 MiB for each small block that is still in use.
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
@@ -218,6 +228,26 @@ mod tests {
         ] {
             assert_eq!(engines(&format!("--engine http://127.0.0.1:1 --address {address}")).unwrap()[0].replica_id, id);
         }
+    }
+
+    #[test]
+    fn a_loopback_address_is_registered_only_with_nodes_on_loopback_or_on_request() {
+        for (flags, expected) in [
+            ("--engine http://127.0.0.1:1", "http://127.0.0.1:1"),
+            ("--engine http://127.0.0.1:1 --server localhost:9,[::1]:9,http://127.0.0.2:9", "http://127.0.0.1:1"),
+            ("--engine http://127.0.0.1:1 --server node:9 --address http://127.0.0.1:1", "http://127.0.0.1:1"),
+            ("--engine http://gpu:1 --server node:9", "http://gpu:1"),
+            ("--engine http://127.0.0.1:1 --server node:9", ""),
+            ("--engine http://localhost:1 --server 127.0.0.1:9,node:9", ""),
+            ("--engine http://0.0.0.0:1 --server node:9", ""),
+            ("--engine http://[::]:1 --server node:9", ""),
+            ("--engine http://[::ffff:127.0.0.1]:1 --server node:9", ""),
+        ] {
+            assert_eq!(engines(flags).unwrap()[0].address, expected, "{flags}");
+        }
+        let id =
+            |server: &str| engines(&format!("--engine 127.0.0.1:1 --server {server}")).unwrap().remove(0).replica_id;
+        assert_eq!(id("node:9"), id("127.0.0.1:9"));
     }
 
     #[test]

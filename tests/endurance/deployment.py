@@ -76,7 +76,7 @@ class Sidecar(Process):
     def __init__(self, binary, replica, tenant, engine_url):
         name = f"sidecar-{replica}"
         command = [binary, "sidecar", f"--engine={engine_url}", f"--replica-id={replica}", f"--tenant={tenant}"]
-        command += [f"--server={SERVERS}", f"--state-dir={name}", "--token-file=report.token"]
+        command += [f"--address={engine_url}", f"--server={SERVERS}", f"--state-dir={name}", "--token-file=report.token"]
         command += ["--tls-ca=ca.crt", "--tls-cert=client.crt", "--tls-key=client.key"]
         super().__init__(name, command)
 

@@ -2,7 +2,7 @@
 
 use crate::{Client, ClientConfig, Error};
 use prefixd_api::call_failure::CallFailure;
-use prefixd_net::{FileError, FlagFile, IdentityFiles, TlsError, client_config_from_files, duration};
+use prefixd_net::{BaseUrl, FileError, FlagFile, IdentityFiles, TlsError, client_config_from_files, duration};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -78,6 +78,12 @@ impl Target {
     /// True if the user has named a cluster.
     pub fn is_given(&self) -> bool {
         self.servers.given().is_some()
+    }
+
+    /// True if all nodes are named by loopback addresses, as the default node is.
+    pub fn is_on_loopback(&self) -> bool {
+        let is_local = |address: &String| address.trim().parse::<BaseUrl>().is_ok_and(|url| url.means_own_machine());
+        self.servers.given().unwrap_or_default().iter().all(is_local)
     }
 
     /// Sets the timeout of calls if the user has given none.

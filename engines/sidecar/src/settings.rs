@@ -31,7 +31,7 @@ pub struct EngineSettings {
     pub api: EngineApi,
     /// Replica id, without the data-parallel rank.
     pub replica_id: String,
-    /// URL for gateways.
+    /// URL for gateways; empty if none is known.
     pub address: String,
     /// Tenant whose prompts the engine gets.
     pub tenant: String,

@@ -7,6 +7,7 @@ use crate::finding_codes as codes;
 use prefixd_index::delta::Heartbeat;
 use prefixd_index::engine::{EngineStatus, ReplicaId};
 use prefixd_index::{EngineSummary, View};
+use prefixd_proto::engines::id_without_rank;
 use prefixd_proto::finding::{Finding, Severity};
 use prefixd_raft::producer_names::{count, list_replicas};
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,7 +84,10 @@ fn unheard_ranks(replicas: &[EngineSummary], view: &View, now_us: u64) -> Option
     for replica in replicas.iter().filter(|replica| replica.state.status == EngineStatus::Active) {
         let id = &replica.engine.registration.id;
         let info = &replica.engine.registration.info;
-        let engine = (&id.tenant, &id.model, &info.address);
+        // Without an address, only the replica ids tell which ranks belong together.
+        let name = if info.address.is_empty() { id_without_rank(&id.replica, info.rank) } else { Some(&*info.address) };
+        let Some(name) = name else { continue };
+        let engine = (&id.tenant, &id.model, name);
         heard.entry(engine).or_default().insert(info.rank);
         let is_settled = now_us.saturating_sub(replica.engine.registered_us) >= RANKS_GRACE_US;
         if is_settled && let Some(heartbeat) = view.heartbeat(id) {

@@ -3,10 +3,12 @@
 use super::engine_settings::{Effect, Fault, Inspection, inspect};
 use super::report::{Outcome, Problem};
 use super::setup::{Engine, Setup};
+use super::sidecar::{NAME_THE_ADDRESS, NO_ADDRESS, means_own_machine};
 use futures::StreamExt;
 use prefixd_kinds::description::Description;
 use prefixd_net::BaseUrl;
 use prefixd_proto::admin::{ListReplicasRequest, TenantModel};
+use prefixd_proto::engines::id_without_rank;
 use prefixd_proto::inferencecache::RegisteredReplica;
 use prefixd_proto::inferencecache::registered_replica::State;
 use prefixd_raft::producer_names;
@@ -255,7 +257,9 @@ fn prefer_active(mut replicas: Vec<RegisteredReplica>) -> Vec<RegisteredReplica>
 /// Checks that a sidecar reports each engine, under the names that lookups use.
 pub(crate) async fn check_sidecars(setup: &mut Setup) -> Result<Outcome, Problem> {
     if setup.engines.is_empty() {
-        return Ok(Outcome::Skipped(NOT_REGISTERED.to_owned()));
+        let state = if setup.model.is_empty() { None } else { setup.cache_state(&setup.model).await.ok() };
+        let problem = state.and_then(|state| missing_addresses(&state.registered_replicas));
+        return Ok(problem.map_or(Outcome::Skipped(NOT_REGISTERED.to_owned()), Outcome::Warning));
     }
     let state = setup.cache_state(&setup.model).await?;
     let mut registered = Vec::new();
@@ -263,7 +267,11 @@ pub(crate) async fn check_sidecars(setup: &mut Setup) -> Result<Outcome, Problem
         let replicas = state.registered_replicas.iter().filter(|replica| belongs_to(replica, &engine.api.url));
         let replicas = prefer_active(replicas.cloned().collect());
         if replicas.is_empty() {
-            return Err(unregistered_problem(setup, &engine.api.url).await);
+            let mut problem = unregistered_problem(setup, &engine.api.url).await;
+            if let Some(missing) = missing_addresses(&state.registered_replicas) {
+                problem.cure += &format!(" Also, {}. {}", missing.what, missing.cure);
+            }
+            return Err(problem);
         }
         replicas.iter().try_for_each(|replica| check_registration(setup, replica))?;
         registered.push(replicas);
@@ -276,10 +284,12 @@ pub(crate) async fn check_sidecars(setup: &mut Setup) -> Result<Outcome, Problem
         engine.replicas = replicas;
     }
     setup.registered = state.registered_replicas;
+    if let Some(problem) = missing_addresses(&setup.registered) {
+        return Ok(Outcome::Warning(problem));
+    }
     let first = setup.engines.first().and_then(|engine| engine.replicas.first());
     let only_local = first.filter(|replica| {
-        let is_local = |url: &str| url.parse::<BaseUrl>().is_ok_and(|url| url.is_loopback());
-        is_local(&replica.address) && !setup.nodes.iter().all(|(address, _)| is_local(address))
+        means_own_machine(&replica.address) && !setup.nodes.iter().all(|(address, _)| means_own_machine(address))
     });
     if let Some(replica) = only_local {
         return Ok(Outcome::Warning(Problem::new(
@@ -295,10 +305,26 @@ pub(crate) async fn check_sidecars(setup: &mut Setup) -> Result<Outcome, Problem
     )))
 }
 
+/// Names the active engines that a sidecar has registered without an address. Other producers need not name the kind
+/// of their engine or an address.
+fn missing_addresses(replicas: &[RegisteredReplica]) -> Option<Problem> {
+    let mut ids = Vec::new();
+    for replica in replicas {
+        if replica.state() == State::Active && replica.address.is_empty() && !replica.engine.is_empty() {
+            ids.push(replica.replica_id.as_str());
+        }
+    }
+    if ids.is_empty() {
+        return None;
+    }
+    let names = producer_names::list(&ids, |name| producer_names::shorten(name).to_owned());
+    Some(Problem::new(format!("{NO_ADDRESS}: {names}"), NAME_THE_ADDRESS))
+}
+
 /// Fails if engines still answer, although no sidecar reports them any more.
 async fn check_unreported(setup: &Setup, replicas: &[RegisteredReplica]) -> Result<(), Problem> {
-    let (active, mut inactive): (Vec<_>, Vec<_>) =
-        replicas.iter().partition(|replica| replica.state() == State::Active);
+    let with_address = replicas.iter().filter(|replica| !replica.address.is_empty());
+    let (active, mut inactive): (Vec<_>, Vec<_>) = with_address.partition(|replica| replica.state() == State::Active);
     let reported: BTreeSet<_> = active.iter().map(|replica| (&replica.address, replica.data_parallel_rank)).collect();
     inactive.retain(|replica| !reported.contains(&(&replica.address, replica.data_parallel_rank)));
     let mut answers = futures::stream::iter(inactive)
@@ -407,6 +433,10 @@ fn not_registered(setup: &Setup, what: &str, url: &str, known: &[TenantModel]) -
 
 /// True if a registration is that of the engine at a URL.
 fn belongs_to(replica: &RegisteredReplica, engine: &BaseUrl) -> bool {
+    if replica.address.is_empty() {
+        let id = id_without_rank(&replica.replica_id, replica.data_parallel_rank);
+        return id.unwrap_or(&replica.replica_id) == default_replica_id(engine);
+    }
     let Ok(address) = replica.address.parse::<BaseUrl>() else { return false };
     // An engine has another address for programs on its own machine.
     let is_same_host = address.host() == engine.host() || address.is_loopback() || engine.is_loopback();

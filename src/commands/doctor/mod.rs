@@ -27,7 +27,7 @@ use setup::Setup;
 use std::process::ExitCode;
 
 pub use setup::Args;
-pub(super) use sidecar::run as check_sidecar;
+pub(super) use sidecar::{NAME_THE_ADDRESS, NO_ADDRESS, run as check_sidecar};
 pub use tokenizer::TOKENIZER_TEXT;
 
 /// The description in `--help`.

@@ -12,6 +12,13 @@ use prefixd_sidecar::reporter::Identity;
 use std::process::ExitCode;
 use tonic::Code;
 
+/// The problem of an engine for which a sidecar registers no address.
+pub const NO_ADDRESS: &str = "the engine is registered without an address, so the router and the gateways that need \
+    one can't use it";
+/// Its fix.
+pub const NAME_THE_ADDRESS: &str = "Start the sidecar with --address and the URL that gateways can reach. A loopback \
+    address in --engine is registered only with nodes on loopback.";
+
 /// Name and result of a check.
 type Check = (&'static str, Result<Outcome, Problem>);
 
@@ -51,7 +58,9 @@ async fn check_engine(settings: &EngineSettings, client: &Client) -> Vec<Check> 
         checks.push(("events", Ok(Outcome::Ok(format!("at {}, with replay", sockets.join(", "))))));
     }
     checks.extend(faults.into_iter().map(|fault| ("engine", Err(fault.problem))));
-    if settings.address.parse::<BaseUrl>().is_ok_and(|url| url.is_loopback()) {
+    if settings.address.is_empty() {
+        checks.push(("address", Ok(Outcome::Warning(Problem::new(NO_ADDRESS, NAME_THE_ADDRESS)))));
+    } else if means_own_machine(&settings.address) {
         let what =
             format!("gateways receive the address {}, which is only reachable from this machine", settings.address);
         checks.push(("address", Ok(Outcome::Warning(Problem::new(what, "Change it with --address.")))));
@@ -97,10 +106,22 @@ fn cluster_problem(error: &Error) -> Problem {
     )
 }
 
+/// True if an address leads every caller to the caller's own machine.
+pub(super) fn means_own_machine(address: &str) -> bool {
+    address.parse::<BaseUrl>().is_ok_and(|url| url.means_own_machine())
+}
+
+/// True if two addresses can't belong to one engine. An engine without an address may have any, and may have been
+/// registered with its loopback address before.
+fn are_different(own: &str, registered: &str) -> bool {
+    let may_be_same = registered.is_empty() || own.is_empty() && means_own_machine(registered);
+    own != registered && !may_be_same
+}
+
 /// Returns the contradiction between an engine and those that are registered.
 fn conflict(replica: &RegisteredReplica, others: &[RegisteredReplica]) -> Option<Problem> {
     let id = &replica.replica_id;
-    let same = others.iter().find(|other| other.replica_id == *id && other.address != replica.address);
+    let same = others.iter().find(|other| other.replica_id == *id && are_different(&replica.address, &other.address));
     if let Some(same) = same {
         let what = format!("the replica id {id:?} belongs to the engine at {}", same.address);
         return Some(Problem::new(what, "Give each engine its own --replica-id."));

@@ -469,6 +469,37 @@ async fn an_unheard_rank_gets_requests_and_is_a_finding_until_it_is_reported() {
 }
 
 #[tokio::test]
+async fn engines_without_an_address_are_not_ranks_of_one_engine() {
+    let server = start(&[], &[]).await;
+    for (name, data_parallel_rank) in [("a-dp0", 0), ("b-dp1", 1)] {
+        let replica = wire::RegisteredReplica { data_parallel_rank, address: String::new(), ..engine(name, "") };
+        register(&server, replica, &[]).await;
+    }
+    let engines = server.running.node.view().engines();
+    let replicas = prefixd_proto::engines::registered_replicas(engines.clone());
+    assert_eq!(replicas.iter().map(|replica| replica.local_rank).collect::<Vec<_>>(), [None, None]);
+
+    let heartbeat = HeartbeatRequest {
+        tenant_id: "t".into(),
+        model_id: "m".into(),
+        replica_id: "a-dp0".into(),
+        epoch: engines[0].engine.epoch,
+        ranks: 2,
+        ..Default::default()
+    };
+    let mut client = EngineReportsClient::new(server.channel().await);
+    let mut other = HeartbeatRequest { replica_id: "b-dp1".into(), ranks: 0, ..heartbeat.clone() };
+    other.epoch = engines[1].engine.epoch;
+    let is_unheard = async || {
+        client.heartbeat(heartbeat.clone()).await.unwrap();
+        client.heartbeat(other.clone()).await.unwrap();
+        findings(&server).await.contains("\"a-dp0\" (1 of 2 ranks)")
+    };
+    wait_until("the finding", is_unheard).await;
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn an_announced_shutdown_also_applies_to_unheard_ranks() {
     let leaving = start_engine("m");
     let metrics = "vllm:num_requests_running{engine=\"0\"} 0\nvllm:num_requests_running{engine=\"1\"} 0\n";

@@ -83,6 +83,16 @@ async fn each_wrong_setting_of_an_engine_is_named_with_its_cure() {
     }
 }
 
+#[tokio::test]
+async fn an_engine_without_an_address_is_a_warning() {
+    let flags = format!("--engine {} --server node:9090", serve(&[models("vllm")]));
+    let settings = parse_flags::<Args>(&flags).unwrap().engines().unwrap().remove(0);
+    let client = Client::new(ClientConfig::new([ports::reserve_addr().to_string()])).unwrap();
+    let checks = check_engine(&settings, &client).await;
+    let is_warning = |check: &Check| matches!(&check.1, Ok(Outcome::Warning(problem)) if problem.what == NO_ADDRESS);
+    assert!(checks.iter().any(is_warning));
+}
+
 #[test]
 fn contradictions_to_other_engines_are_named() {
     let engine = |id: &str, address: &str, block_tokens| RegisteredReplica {
@@ -96,6 +106,9 @@ fn contradictions_to_other_engines_are_named() {
     assert_eq!(conflict(&engine("c", "http://c", 0), &others), None);
     assert!(conflict(&engine("a", "http://c", 16), &others).unwrap().cure.contains("--replica-id"));
     assert!(conflict(&engine("c", "http://c", 32), &others).unwrap().cure.contains("same block size"));
+    assert!(conflict(&engine("a", "", 16), &others).unwrap().cure.contains("--replica-id"));
+    assert_eq!(conflict(&engine("a", "http://a", 16), &[engine("a", "", 16)]), None);
+    assert_eq!(conflict(&engine("a", "", 16), &[engine("a", "http://127.0.0.1:1", 16)]), None);
 }
 
 #[test]

@@ -502,6 +502,7 @@ fn fixtures() -> PathBuf {
 fn versions() -> Vec<PathBuf> {
     let mut versions: Vec<PathBuf> =
         std::fs::read_dir(fixtures()).unwrap().map(|entry| entry.unwrap().path()).collect();
+    versions.retain(|path| path.is_dir());
     versions.sort_by_key(|path| path.file_name().unwrap().to_str().unwrap()[1..].parse::<u32>().unwrap());
     versions
 }
@@ -558,4 +559,13 @@ async fn restores_the_backups_of_all_versions() {
         assert_eq!((contents.header.digest, restored.digest), (digest, digest), "{}", path.display());
         assert!(contents.header.entries > 0);
     }
+}
+
+#[test]
+fn restores_a_backup_of_format_1() {
+    let path = fixtures().join("backup-1.pfbk");
+    let header = verify(&path).unwrap().header;
+    let home = tempfile::tempdir().unwrap();
+    assert_eq!(restore(&path, home.path(), "n0", Ids::random()).unwrap().digest, header.digest);
+    assert!(header.entries > 0);
 }

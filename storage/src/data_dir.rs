@@ -22,7 +22,10 @@ use crate::atomic_file::{parent, remove_durably, sync_dir};
 use crate::failure::{FailureKind, kind_of};
 use crate::file_lock::open_locked;
 use crate::identity::{Identity, IdentityError, Promise};
-use crate::log::{FileLog, LogOptions, OpenError, STORE_FILE_NAME, WITNESS_FILE_NAME, is_unused_witness};
+use crate::log::{
+    FileLog, LogOptions, OLD_STORE_FILE_NAME, OpenError, STORE_FILE_NAME, WITNESS_FILE_NAME, convert_old_log,
+    is_unused_witness,
+};
 
 mod damaged;
 mod owner;
@@ -39,14 +42,13 @@ const LOCK_FILE_NAME: &str = "lock";
 const IDENTITY_FILE_NAME: &str = "identity";
 const PROMISE_FILE_NAME: &str = "promise";
 const PEER_DISKS_FILE_NAME: &str = "peer_disks";
-/// The log of the builds before the first release.
-const PRERELEASE_LOG_FILE_NAME: &str = "log.redb";
 const SNAPSHOTS_DIR_NAME: &str = "snapshots";
 
 /// The files of a node, in the order in which [`move_damaged_files`] moves them. The identity is last, so that a
 /// directory is refused as incomplete after an interruption, and not taken for an unused one.
-const NODE_FILE_NAMES: [&str; 6] = [
+const NODE_FILE_NAMES: [&str; 7] = [
     WITNESS_FILE_NAME,
+    OLD_STORE_FILE_NAME,
     STORE_FILE_NAME,
     SNAPSHOTS_DIR_NAME,
     PROMISE_FILE_NAME,
@@ -124,17 +126,6 @@ pub enum DataDirError {
         missing: &'static str,
         /// Name of an existing file or directory.
         present: &'static str,
-    },
-    /// The directory has a log of a build before the first release.
-    #[error(
-        "{}: this version can't read {PRERELEASE_LOG_FILE_NAME}, and has changed nothing. Take a backup with the build \
-         that wrote it (`prefixd ctl backup`), and restore that into an empty directory (`prefixd restore`). If the \
-         other nodes already run this version and have a quorum, start this node with an empty directory instead",
-        path.display()
-    )]
-    PrereleaseLog {
-        /// Path of the directory.
-        path: PathBuf,
     },
     /// A restore into the directory was interrupted.
     #[error(
@@ -219,14 +210,11 @@ impl DataDirError {
 }
 
 impl DataDir {
-    /// Opens and locks the directory, and creates it if it doesn't exist.
+    /// Opens and locks the directory, and creates it if it doesn't exist. Converts the log of an earlier release.
     ///
     /// # Errors
     /// Another process has the lock, a file is missing, a restore is unfinished, or a system call fails.
     pub fn open(path: &Path) -> Result<DataDir, DataDirError> {
-        if path.join(PRERELEASE_LOG_FILE_NAME).exists() {
-            return Err(DataDirError::PrereleaseLog { path: path.to_owned() });
-        }
         restoring::refuse_unfinished(path)?;
         let snapshots = path.join(SNAPSHOTS_DIR_NAME);
         fs::create_dir_all(&snapshots).map_err(DataDirError::io(&snapshots))?;
@@ -237,6 +225,7 @@ impl DataDir {
         for dir in [path, parent(path)] {
             sync_dir(dir).map_err(DataDirError::io(dir))?;
         }
+        convert_old_log(path)?;
         let exists = |name: &str| path.join(name).try_exists().map_err(DataDirError::io(&path.join(name)));
         let presence = Presence {
             witness: exists(WITNESS_FILE_NAME)?,

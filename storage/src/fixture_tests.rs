@@ -13,7 +13,7 @@ use crate::snapshot::{SnapshotManifest, SnapshotStore};
 
 const UUID: u128 = 0x0123_4567_89ab_cdef_0011_2233_4455_6677;
 
-fn fixtures() -> PathBuf {
+pub(crate) fn fixtures() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures")
 }
 
@@ -30,11 +30,16 @@ fn pos(index: u64) -> LogPos {
     LogPos { term: 2, index }
 }
 
-/// Returns a record of a fixture. One continues in a second slot.
-fn record(index: u64) -> LogRecord {
+/// Size of the large record, which continues in a second slot.
+const LARGE_BYTES: usize = 270_000;
+/// Its size in the logs in redb, where it has several parts.
+pub(crate) const LARGE_BYTES_IN_REDB: usize = 9_000;
+
+/// Returns a record of a fixture.
+fn record(index: u64, large_bytes: usize) -> LogRecord {
     let mut body = format!("record {index}").into_bytes();
     if index == 6 {
-        body.resize(270_000, 6);
+        body.resize(large_bytes, 6);
     }
     LogRecord { pos: pos(index), body: body.into() }
 }
@@ -63,7 +68,7 @@ fn write(home: &Path) {
     dir.create(&identity(), &LogOptions::new(UUID)).unwrap();
     promise().make(&dir.promise_path()).unwrap();
     let (_, log) = dir.load(LogOptions::new).unwrap();
-    log.append((0..9).map(record).collect(), Box::new(|result| result.unwrap())).unwrap();
+    log.append((0..9).map(|index| record(index, LARGE_BYTES)).collect(), Box::new(|result| result.unwrap())).unwrap();
     log.save_vote(vote()).unwrap();
     log.save_committed(Some(pos(7)));
     log.purge(pos(3)).unwrap();
@@ -74,14 +79,17 @@ fn write(home: &Path) {
     writer.seal(manifest()).unwrap().publish().unwrap();
 }
 
-fn check(home: &Path) {
+pub(crate) fn check(home: &Path, large_bytes: usize) {
     let dir = DataDir::open(home).unwrap();
     assert_eq!(dir.promise().unwrap(), Some(promise()));
     let (found, log) = dir.load(LogOptions::new).unwrap();
     assert_eq!(found, Identity { incarnation: 2, ..identity() });
     let state = LogState { purged: Some(pos(3)), last: Some(pos(8)), vote: Some(vote()), committed: Some(pos(7)) };
     assert_eq!(log.state(), state);
-    assert_eq!(log.read(0..100, usize::MAX).unwrap(), (4..9).map(record).collect::<Vec<_>>());
+    assert_eq!(
+        log.read(0..100, usize::MAX).unwrap(),
+        (4..9).map(|index| record(index, large_bytes)).collect::<Vec<_>>()
+    );
     let (store, set_aside) = SnapshotStore::open(&dir.snapshots_path()).unwrap();
     assert!(set_aside.is_empty(), "{set_aside:?}");
     let generation = store.latest().unwrap();
@@ -90,7 +98,7 @@ fn check(home: &Path) {
     assert_eq!(records, snapshot_records());
 }
 
-fn copy(from: &Path, to: &Path) {
+pub(crate) fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
@@ -114,8 +122,8 @@ fn reads_the_formats_of_all_releases() {
         println!("{}", fixture.display());
         let home = tempfile::tempdir().unwrap();
         copy(&fixture, home.path());
-        check(home.path());
+        check(home.path(), if fixture.join("log.redb").exists() { LARGE_BYTES_IN_REDB } else { LARGE_BYTES });
         count += 1;
     }
-    assert!(count >= 1);
+    assert!(count >= 3);
 }

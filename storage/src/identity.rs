@@ -4,6 +4,7 @@
 //! A *disk* is the data directory of one node. The order of the fields of each struct is part of the file format.
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -16,6 +17,8 @@ const IDENTITY_MAGIC: Magic = *b"PFID";
 const PROMISE_MAGIC: Magic = *b"PFPR";
 const PEER_DISKS_MAGIC: Magic = *b"PFPD";
 const VERSION: u16 = 2;
+/// Version 1 has the same layout.
+const READABLE_VERSIONS: RangeInclusive<u16> = 1..=VERSION;
 const FILE_LIMIT_BYTES: usize = 1 << 20;
 
 /// Identity of a node with its data directory.
@@ -233,7 +236,7 @@ fn read<T: serde::de::DeserializeOwned>(path: &Path, magic: Magic) -> Result<Opt
     let io = |source| IdentityError::Io { path: path.into(), source };
     let unreadable = |source| IdentityError::Unreadable { path: path.into(), source };
     let Some(bytes) = read_synced(path, FILE_LIMIT_BYTES).map_err(io)? else { return Ok(None) };
-    codec::decode(magic, VERSION..=VERSION, &bytes).map(Some).map_err(unreadable)
+    codec::decode(magic, READABLE_VERSIONS, &bytes).map(Some).map_err(unreadable)
 }
 
 fn write<T: Serialize>(path: &Path, magic: Magic, value: &T) -> Result<(), IdentityError> {

@@ -10,6 +10,7 @@ mod backup_restore;
 mod bootstrap;
 mod clock_skew;
 mod comparison;
+mod conversion_crashes;
 mod copies;
 mod corrupt_files;
 mod disk_full;

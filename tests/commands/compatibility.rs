@@ -6,7 +6,7 @@ use prefixd_index::command::Command;
 use prefixd_index::overrides::Action;
 use prefixd_proto::inferencecache::RenderTemplateRequest;
 use prefixd_storage::{DataDir, LogOptions, LogStore, PeerDisks};
-use prefixd_test_support::fixtures::releases;
+use prefixd_test_support::fixtures::{self, releases, stored_formats};
 use prost::Message;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
 use serde_json::Value;
@@ -23,8 +23,7 @@ const STABLE_PACKAGES: [&str; 2] = ["inferencecache.", "prefixd.engine."];
 
 fn copy_data_dir(release: &Path) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
-    let status = std::process::Command::new("cp").arg("-RT").arg(release.join("data")).arg(copy.path()).status();
-    assert!(status.unwrap().success());
+    fixtures::copy_data_dir(release, copy.path());
     copy
 }
 
@@ -53,12 +52,12 @@ async fn assert_has_tenant(server: &Server, tenant: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_computes_the_recorded_state_from_the_data_directory() {
-    for release in releases() {
+    for release in stored_formats() {
         let recorded: Value = serde_json::from_slice(&fs::read(release.join("digest.json")).unwrap()).unwrap();
         let copy = copy_data_dir(&release);
         let server = start(copy.path()).await;
         let computed = ctl(&server, &["digest", "--at", &recorded["index"].to_string()]).await;
-        assert_eq!(computed["digest"], recorded["digest"].as_str().unwrap());
+        assert_eq!(computed["digest"], recorded["digest"].as_str().unwrap(), "{release:?}");
         assert_has_tenant(&server, "log").await;
         server.stop().await;
     }
@@ -95,7 +94,7 @@ fn the_data_directory_has_every_kind_of_command() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_serves_the_restored_backup() {
-    for release in releases() {
+    for release in stored_formats() {
         let backup = release.join("backup.pfbk");
         let restored = tempfile::tempdir().unwrap();
         let data_dir = restored.path().to_str().unwrap();

@@ -60,7 +60,7 @@ const WORKSPACE: &[(&str, &[&str])] = &[
 /// External crates that only some crates of the workspace may use.
 const RESTRICTED: [(&[&str], &[&str]); 10] = [
     (&["openraft"], &["raft"]),
-    (&["sled", "bincode", "zstd"], &["storage"]),
+    (&["sled", "redb", "bincode", "zstd"], &["storage"]),
     (&["hyper-rustls"], &["net"]),
     (&["minijinja", "minijinja-contrib", "tokenizers"], &["tokenizer"]),
     (&["rmp", "zeromq"], &["sidecar", "simulator"]),

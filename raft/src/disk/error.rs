@@ -87,7 +87,6 @@ fn data_dir_error_kind(error: &DataDirError) -> OpenDiskErrorKind {
     use OpenDiskErrorKind::{Damaged, Inaccessible, Refused};
     match error {
         DataDirError::InUse { .. }
-        | DataDirError::PrereleaseLog { .. }
         | DataDirError::UnfinishedRestore { .. }
         | DataDirError::NotEmpty { .. }
         | DataDirError::WrongState { .. } => Refused,

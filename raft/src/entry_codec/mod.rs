@@ -20,8 +20,9 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use stored_command::StoredCommand;
 
-/// Highest feature level (the cluster-wide version of the commands) that this release reads and writes.
-pub const FEATURE_MAX: u32 = 1;
+/// Highest feature level (the cluster-wide version of the commands) that this release reads and writes. A new cluster
+/// has level 1. Levels 2 and 3 occur in the data and the backups of earlier releases, and mean the same as level 1.
+pub const FEATURE_MAX: u32 = 3;
 const COMMAND_MAGIC: [u8; 4] = *b"PXCM";
 /// Marks [`StoredMembers`] in the log, and [`ManifestMembers`] in a manifest. The location determines the layout.
 const MEMBERSHIP_MAGIC: [u8; 4] = *b"PXMB";

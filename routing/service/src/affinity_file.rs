@@ -143,7 +143,7 @@ mod tests {
     use super::*;
     use prefixd_routing_protocols::live::Update;
     use prefixd_routing_protocols::live::update::Kind;
-    use prefixd_test_support::fixtures::releases;
+    use prefixd_test_support::fixtures::stored_formats;
     use prost::Message;
 
     #[test]
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn reads_the_files_of_released_versions() {
-        for release in releases() {
+        for release in stored_formats() {
             let mut content = Vec::new();
             read_chunks(&release.join("data").join(FILE_NAME), |chunk| content.extend(chunk.updates)).unwrap();
             let mut updates = content.as_slice();

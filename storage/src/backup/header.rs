@@ -12,7 +12,8 @@ use crate::log::LogPos;
 
 /// Version of the format that this release writes.
 pub const FORMAT_VERSION: u16 = 2;
-const READABLE_VERSIONS: RangeInclusive<u16> = FORMAT_VERSION..=FORMAT_VERSION;
+/// Version 1 has the same layout.
+const READABLE_VERSIONS: RangeInclusive<u16> = 1..=FORMAT_VERSION;
 const MAGIC: Magic = *b"PFBK";
 const BODY_LIMIT_BYTES: usize = 1 << 20;
 

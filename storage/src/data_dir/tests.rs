@@ -294,12 +294,3 @@ fn an_aborted_restore_leaves_an_empty_directory() {
     assert!(error.contains("letter.txt") && error.contains("another --data-dir"), "{error}");
     assert_eq!(fs::read_dir(other.path()).unwrap().count(), 1, "no file was created in it");
 }
-
-#[test]
-fn a_directory_with_the_log_of_a_prerelease_build_stays_unchanged() {
-    let home = tempfile::tempdir().unwrap();
-    fs::write(home.path().join("log.redb"), "records").unwrap();
-    let error = DataDir::open(home.path()).unwrap_err();
-    assert!(matches!(error, DataDirError::PrereleaseLog { .. }) && error.to_string().contains("prefixd restore"));
-    assert_eq!(fs::read_dir(home.path()).unwrap().count(), 1);
-}

@@ -11,7 +11,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use crate::atomic_file::{sync_and_drop_cache, write_atomically};
-use crate::codec::{self, Magic};
+use crate::codec::{self, CodecError, Magic};
 use crate::log::LogPos;
 use crate::snapshot::error::{SnapshotError, StreamTotals};
 use crate::snapshot::files::{StoredFile, checksum_files};
@@ -51,6 +51,36 @@ pub(super) struct StoredManifest {
     pub files: Vec<StoredFile>,
 }
 
+/// Version 1 of the manifest file, which has an unused field.
+#[derive(Deserialize)]
+struct StoredManifestV1 {
+    cluster_id: u128,
+    last: Option<LogPos>,
+    membership: Vec<u8>,
+    _unused: Vec<u8>,
+    records: u64,
+    digest: u128,
+    time_us: u64,
+    stream_bytes: u64,
+    stream_checksum: u128,
+    files: Vec<StoredFile>,
+}
+
+fn decode(bytes: &[u8]) -> Result<StoredManifest, CodecError> {
+    match codec::decode(MAGIC, VERSION..=VERSION, bytes) {
+        Err(CodecError::UnsupportedVersion { found: 1, .. }) => {}
+        decoded => return decoded,
+    }
+    let old: StoredManifestV1 = codec::decode(MAGIC, 1..=1, bytes)?;
+    let StoredManifestV1 { cluster_id, last, membership, records, digest, time_us, .. } = old;
+    Ok(StoredManifest {
+        manifest: SnapshotManifest { cluster_id, last, membership, records, digest, time_us },
+        stream_bytes: old.stream_bytes,
+        stream_checksum: old.stream_checksum,
+        files: old.files,
+    })
+}
+
 impl StoredManifest {
     pub fn write(&self, generation_dir: &Path) -> Result<(), SnapshotError> {
         let path = generation_dir.join(MANIFEST_FILE_NAME);
@@ -67,7 +97,7 @@ impl StoredManifest {
         let limit = codec::SMALL_BODY_LIMIT_BYTES + codec::OVERHEAD_BYTES;
         // The extra byte makes decoding fail for a file that is too long.
         file.take(limit as u64 + 1).read_to_end(&mut bytes).map_err(SnapshotError::io(&path))?;
-        codec::decode(MAGIC, VERSION..=VERSION, &bytes).map_err(|source| SnapshotError::Manifest { path, source })
+        decode(&bytes).map_err(|source| SnapshotError::Manifest { path, source })
     }
 
     /// Returns the totals that a reader of all records must arrive at.

@@ -2,12 +2,34 @@
 
 use std::path::{Path, PathBuf};
 
+const EARLIER: &str = "earlier";
+
 /// Returns the directory of each version.
 pub fn releases() -> Vec<PathBuf> {
-    let mut releases = children(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures"));
-    releases.retain(|path| path.is_dir());
+    let mut releases = children(&fixtures());
+    releases.retain(|path| path.is_dir() && !path.ends_with(EARLIER));
     assert!(!releases.is_empty());
     releases
+}
+
+/// Returns the directory of an earlier format, which has only stored data and no messages.
+pub fn earlier_format(name: &str) -> PathBuf {
+    fixtures().join(EARLIER).join(name)
+}
+
+/// Returns all directories that have a data directory and a backup.
+pub fn stored_formats() -> Vec<PathBuf> {
+    [children(&fixtures().join(EARLIER)), releases()].concat()
+}
+
+fn fixtures() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures")
+}
+
+/// Copies the data directory of a fixture to `target`.
+pub fn copy_data_dir(fixture: &Path, target: &Path) {
+    let status = std::process::Command::new("cp").arg("-RT").arg(fixture.join("data")).arg(target).status();
+    assert!(status.unwrap().success());
 }
 
 /// Returns the content of `examples/NAME` of each version that has this file. With `PREFIXD_WRITE_EXAMPLES=1`, first

@@ -236,7 +236,7 @@ async fn rejects_inconsistent_files_and_later_versions() {
     let (verified, restored) = refused(|_, records| drop(records.pop()));
     assert!(verified.contains("have digest") && restored.contains("has digest"), "{verified}\n{restored}");
     let (_, restored) = refused(|header, _| header.feature_level = 9);
-    assert!(restored.contains("feature level 9") && restored.contains("up to 1"), "{restored}");
+    assert!(restored.contains("feature level 9") && restored.contains("up to 3"), "{restored}");
     let (verified, restored) = refused(|_, records| records[1] = codec::encode(*b"PXSR", 9, &0u8).unwrap());
     for said in [verified, restored] {
         assert!(said.contains("record 1: format version 9 is not readable") && said.contains("reads 1 to 1"), "{said}");

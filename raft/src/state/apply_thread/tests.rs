@@ -1,4 +1,3 @@
-
 use super::*;
 use crate::types::log_id;
 use prefixd_index::RecordDigest;

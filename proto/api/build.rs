@@ -7,7 +7,11 @@ use protox::prost_reflect::prost_types::DescriptorProto;
 use std::error::Error;
 use std::path::PathBuf;
 
-const FILES: [&str; 2] = ["inferencecache/v1alpha1/inferencecache.proto", "prefixd/engine/v1/engine.proto"];
+const FILES: [&str; 3] = [
+    "inferencecache/v1alpha1/inferencecache.proto",
+    "prefixd/engine/v1/engine.proto",
+    "prefixd/gateway/v1/gateway.proto",
+];
 
 /// Messages of the contract that src/json.rs reads.
 const JSON_MESSAGES: [&str; 7] =

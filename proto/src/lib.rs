@@ -15,7 +15,7 @@ mod status;
 pub mod strict_object;
 
 pub use prefixd_api::{
-    ACK_AFTER_COMMIT, ACK_HEADER, DRY_RUN_HEADER, call_failure, codec, engine, inferencecache, json,
+    ACK_AFTER_COMMIT, ACK_HEADER, DRY_RUN_HEADER, call_failure, codec, engine, gateway, inferencecache, json,
 };
 
 /// Calls for operators, `prefixd.admin.v1`.

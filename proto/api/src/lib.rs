@@ -9,6 +9,8 @@ pub mod json;
 pub use generated::inferencecache::v1alpha1 as inferencecache;
 /// Calls of sidecars, `prefixd.engine.v1`.
 pub use generated::prefixd::engine::v1 as engine;
+/// Calls of gateways, `prefixd.gateway.v1`.
+pub use generated::prefixd::gateway::v1 as gateway;
 
 #[expect(
     missing_docs,

@@ -146,10 +146,10 @@ fn refuses_other_files_and_versions() {
     damaged[4] = 9;
     let error = read(&damaged).unwrap_err().to_string();
     assert!(error.contains("checksum mismatch"), "{error}");
-    for version in [1, 9] {
+    for version in [0, 9] {
         let other = crate::codec::encode(*damaged.first_chunk::<4>().unwrap(), version, "another header").unwrap();
         let error = read(&other).unwrap_err().to_string();
-        assert!(error.contains(&format!("format version {version}")) && error.contains("reads 2 to 2"), "{error}");
+        assert!(error.contains(&format!("format version {version}")) && error.contains("reads 1 to 2"), "{error}");
     }
     let missing = BackupReader::open(Path::new("/nonexistent/nightly.pfbk")).err().unwrap().to_string();
     assert!(missing.contains("/nonexistent/nightly.pfbk"), "{missing}");

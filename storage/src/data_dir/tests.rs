@@ -233,15 +233,15 @@ fn old_moves_need_attention_only_if_no_further_move_is_possible() {
 }
 
 #[test]
-fn an_identity_of_an_earlier_build_is_refused_and_kept() {
+fn an_identity_of_a_later_release_is_refused_and_kept() {
     let home = used_dir();
     let path = home.path().join(IDENTITY_FILE_NAME);
-    let earlier = crate::codec::encode(*b"PFID", 1, &identity()).unwrap();
-    fs::write(&path, &earlier).unwrap();
+    let later = crate::codec::encode(*b"PFID", 3, &identity()).unwrap();
+    fs::write(&path, &later).unwrap();
     let loaded = DataDir::open(home.path()).and_then(|dir| dir.load(options));
     let error = loaded.map(|_| ()).unwrap_err().to_string();
-    assert!(error.contains("format version 1 is not readable"), "{error}");
-    assert_eq!(fs::read(&path).unwrap(), earlier);
+    assert!(error.contains("format version 3 is not readable"), "{error}");
+    assert_eq!(fs::read(&path).unwrap(), later);
 }
 
 #[test]

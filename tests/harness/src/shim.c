@@ -579,11 +579,11 @@ static int rename_journaled(int dir, const char *from, int to_dir, const char *t
     if (!has_journal || resolve(dir, from, a) || resolve(to_dir, to, b) || !is_in_data_dir(b))
         return real_renameat(dir, from, to_dir, to);
     size_t parent = (size_t)(strrchr(a, '/') - a);
-    if (parent != (size_t)(strrchr(b, '/') - b) || strncmp(a, b, parent) != 0) fail("a rename across directories", b);
+    int is_across = parent != (size_t)(strrchr(b, '/') - b) || strncmp(a, b, parent) != 0;
     pthread_mutex_lock(&dir_lock);
     struct stat old;
     if (stat(b, &old) == 0 && S_ISREG(old.st_mode)) keep_file(b, kept);
-    journal_entry(b, 'R', strrchr(a, '/') + 1, kept);
+    journal_entry(b, is_across ? 'X' : 'R', strrchr(a, '/') + 1, kept);
     int result = real_renameat(dir, from, to_dir, to), error = errno;
     if (result != 0) fail("a rename after its journal entry", b);
     pthread_mutex_unlock(&dir_lock);

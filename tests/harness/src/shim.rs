@@ -277,6 +277,11 @@ impl UnsyncedWrites {
                     fs::rename(&path, dir.join(old_name)).unwrap();
                     self.restore(kept_file, &path);
                 }
+                // A file was moved here from another directory. In the worst case, neither directory has it.
+                "X" => {
+                    remove_file(&path);
+                    self.restore(kept_file, &path);
+                }
                 "U" => self.restore(kept_file, &path),
                 _ => panic!("unexpected line in the journal: {line:?}"),
             }

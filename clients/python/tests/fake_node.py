@@ -10,9 +10,12 @@ import grpc
 from google.protobuf.message import Message
 
 from prefixd._proto import engine_pb2 as engine_pb
+from prefixd._proto import gateway_pb2 as gateway_pb
 from prefixd._proto import inferencecache_pb2 as pb
 
 _REQUESTS: dict[str, type[Message]] = {
+    "Choose": gateway_pb.ChooseRequest,
+    "ReportProgress": gateway_pb.ReportProgressRequest,
     "LookupRoute": pb.LookupRouteRequest,
     "GetCacheState": pb.GetCacheStateRequest,
     "ReportCacheState": pb.CacheStateUpdate,

@@ -1,15 +1,17 @@
 """Client of prefixd, the index of which inference engine has the beginning of a prompt in its KV cache.
 
-Gateways ask with `Client.lookup_route` and choose with `EngineChooser`, and engines report with `Client.report_engine`.
+Gateways get an engine from `Client.choose`, and engines report with `Client.report_engine`.
 `AsyncClient` has the same methods as `Client` for asyncio.
 """
 
 from prefixd._async_client import AsyncClient
+from prefixd._async_request import AsyncChosenRequest
 from prefixd._async_route_client import AsyncRouteClient
 from prefixd._async_streams import AsyncSubscription
 from prefixd._chooser import EngineChooser, InFlightRequest
 from prefixd._client import Client
 from prefixd._reporter import AsyncEngineReporter, EngineReporter
+from prefixd._request import ChosenRequest
 from prefixd._route_client import RouteClient
 from prefixd._streams import Subscription
 from prefixd.errors import NoEngineError, PrefixdError, RefusedError, ReplacedError, UnavailableError
@@ -18,6 +20,7 @@ from prefixd.results import (
     CacheEvent,
     CacheState,
     CacheTier,
+    Engine,
     EngineChoice,
     EventType,
     Media,
@@ -34,6 +37,7 @@ from prefixd.results import (
 __version__ = "0.1.0"
 
 __all__ = [
+    "AsyncChosenRequest",
     "AsyncClient",
     "AsyncEngineReporter",
     "AsyncRouteClient",
@@ -41,7 +45,9 @@ __all__ = [
     "CacheEvent",
     "CacheState",
     "CacheTier",
+    "ChosenRequest",
     "Client",
+    "Engine",
     "EngineChoice",
     "EngineChooser",
     "EngineReporter",

@@ -1,21 +1,27 @@
 """The client for asyncio. `generate.py` makes `_client.py` of this file."""
 
+import json
 import logging
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from types import TracebackType
 
 import grpc
 from google.protobuf.message import Message
 
 from prefixd import _messages
+from prefixd._async_request import AsyncChosenRequest
 from prefixd._async_streams import AsyncEventSubscription, AsyncMetricSubscription, AsyncSubscription
+from prefixd._awaitable import awaitable_context
+from prefixd._choices import Choices
 from prefixd._cluster import AsyncCluster
 from prefixd._config import Config, Token, parse_servers
+from prefixd._progress import AsyncProgress
+from prefixd._proto import gateway_pb2 as gateway_pb
 from prefixd._proto import inferencecache_pb2 as pb
 from prefixd._reporter import AsyncEngineReporter
 from prefixd.errors import PrefixdError, RefusedError
-from prefixd.results import CacheEvent, CacheState, CacheTier, EventType, Media, Metric, Position, Role, Route
+from prefixd.results import CacheEvent, CacheState, CacheTier, Engine, EventType, Media, Metric, Position, Role, Route
 
 _LOG = logging.getLogger("prefixd")
 _REPEAT_LOG_S = 60.0
@@ -32,7 +38,7 @@ class AsyncClient:
         hash_scheme: Name of the method that computes the hashes. It must be the one that the engines' sidecars report.
         token: Bearer token, or a function that returns the current one.
         credentials: For TLS, for instance `grpc.ssl_channel_credentials()`. The default is a connection without TLS.
-        lookup_timeout: Longest duration of a lookup in seconds, with all attempts.
+        lookup_timeout: Longest duration of a lookup or of a choice in seconds, with all attempts.
         timeout: Longest duration of another read.
         write_timeout: Longest duration of a report.
     """
@@ -51,6 +57,8 @@ class AsyncClient:
     ) -> None:
         self._config = Config(parse_servers(servers), tenant, hash_scheme, token, credentials, lookup_timeout, timeout, write_timeout)
         self._cluster = AsyncCluster(self._config)
+        self._choices = Choices()
+        self._progress = AsyncProgress(self._cluster)
         self._logged = -_REPEAT_LOG_S
 
     async def __aenter__(self) -> "AsyncClient":
@@ -60,8 +68,77 @@ class AsyncClient:
         await self.close()
 
     async def close(self) -> None:
-        """Closes all connections."""
+        """Ends the open requests of `choose`, and closes all connections."""
+        await self._progress.close()
         await self._cluster.close()
+
+    @awaitable_context
+    async def choose(
+        self,
+        body: bytes | str | Mapping[str, object] = b"",
+        path: str = "",
+        *,
+        token_ids: Sequence[int] = (),
+        model: str = "",
+        cache_salt: str = "",
+        engines: Iterable[str] = (),
+        exclude: Iterable[str] = (),
+        pool: str = "",
+        tenant: str | None = None,
+    ) -> AsyncChosenRequest:
+        """Chooses the engine for a request, by the engines' caches and the load of all gateways. Use it in a `with` statement.
+
+        It never fails because of the cluster or of the prompt. If the nodes name no engine within `lookup_timeout`, the client
+        chooses among the last known engines of the model, or else among `engines`.
+
+        Args:
+            body: Unchanged JSON body of a chat, a completion, or a request to the Responses or Messages API.
+            path: Path of the request, such as `/v1/chat/completions`.
+            token_ids: Token ids of the prompt, in place of a body. They need `model`.
+            model: Model or adapter. With a body, it replaces the model that the body names.
+            cache_salt: Cache salt of `token_ids`.
+            engines: If given, the only engines that may be chosen. Each is a replica id, a URL or HOST:PORT.
+            exclude: Engines that must not be chosen, named in the same ways.
+            pool: Pool of the nodes' `--engines`, if it isn't the default pool.
+            tenant: Tenant of the request, if it isn't that of the client.
+        """
+        if isinstance(engines, str) or isinstance(exclude, str):
+            raise TypeError("engines and exclude are lists of names")
+        if isinstance(body, Mapping):
+            body = json.dumps(dict(body))
+        call = gateway_pb.ChooseRequest(
+            tenant_id=self._config.tenant if tenant is None else tenant,
+            path=_valid_text(path),
+            body=body.encode(errors="replace") if isinstance(body, str) else bytes(body),
+            model=_valid_text(model),
+            cache_salt=_valid_text(cache_salt),
+            allowed_engines=engines,
+            pool=pool,
+        )
+        try:
+            call.token_ids.extend(token_ids)
+        except (TypeError, ValueError):
+            # Prompts come from users, and it is the engine that rejects invalid token ids.
+            call.ClearField("token_ids")
+        request = AsyncChosenRequest(self._cluster, self._choices, self._progress, call, exclude)
+        await request._choose()
+        return request
+
+    async def list_engines(self, model: str, *, tenant: str | None = None) -> list[Engine]:
+        """Returns the registered engines of a model, or the last known engines if the nodes list none within `lookup_timeout`.
+
+        Call it when a gateway starts, so that `choose` has a fallback even if the nodes fail before the first request.
+        """
+        request = pb.GetCacheStateRequest(model_id=model, tenant_id=self._config.tenant if tenant is None else tenant)
+        engines: dict[str, list[Engine]] = {}
+        try:
+            response, _, _ = await self._cluster.call(_messages.GET_CACHE_STATE, request, self._config.lookup_timeout)
+            engines = _messages.registered_engines(model, response)
+        except PrefixdError as error:
+            self._warn("can't list the engines", error)
+        for name, registered in engines.items():
+            self._choices.learn_registered(request.tenant_id, name, registered)
+        return list(engines.get(model, ())) or self._choices.known_engines(request.tenant_id, model)
 
     async def lookup_route(
         self,
@@ -127,9 +204,7 @@ class AsyncClient:
         try:
             response, headers, node = await self._cluster.call(_messages.LOOKUP_ROUTE, request, timeout)
         except PrefixdError as error:
-            if time.monotonic() - self._logged >= _REPEAT_LOG_S:
-                self._logged = time.monotonic()
-                _LOG.warning("a lookup failed, so requests are routed without prefixd: %s", error)
+            self._warn("a lookup failed, so requests are routed without prefixd", error)
             return Route(error=error)
         return _messages.route(response, headers, node)
 
@@ -272,9 +347,19 @@ class AsyncClient:
         request = pb.StreamMetricsRequest(names=names, interval_ms=int(interval * 1000))
         return AsyncMetricSubscription(self._cluster, request)
 
+    def _warn(self, what: str, error: PrefixdError) -> None:
+        if time.monotonic() - self._logged >= _REPEAT_LOG_S:
+            self._logged = time.monotonic()
+            _LOG.warning("%s: %s", what, error)
+
     async def _write(self, method: _messages.Method[pb.Ack], request: Message) -> None:
         ack, _, node = await self._cluster.call(method, request)
         if not ack.accepted:
             raise RefusedError(f"{node} did not accept the report: {ack.reason_code}")
         if ack.warning:
             _LOG.warning("lookups won't find some of the reported prefixes: %s", ack.warning)
+
+
+def _valid_text(text: str) -> str:
+    """Replaces the surrogates that a user's text may have, and that protobuf rejects."""
+    return text.encode(errors="replace").decode()

@@ -152,7 +152,7 @@ class _Connections(Generic[Connection]):
             return self._open[target]
 
     def hold_until_done(self, target: Target, stream: Any) -> None:
-        """Keeps the connection to a node open until a stream ends."""
+        """Keeps the connection to a node open until a call or a stream ends."""
         connection = self.hold(target)
         stream.add_done_callback(lambda _: self.release([connection]))
 
@@ -184,15 +184,30 @@ class Cluster:
 
     def call(self, method: Method[Response], request: Message, timeout: float | None = None) -> tuple[Response, dict[str, str], str]:
         """Returns the best answer of the nodes, its headers and the address of its node."""
-        call, headers, address = self._best_call(method, request, timeout)
-        return call.result(), headers, address
+        call, headers, target = self._best_call(method, request, timeout)
+        return call.result(), headers, str(target)
+
+    def call_any_node(self, method: Method[Response], request: Message, timeout: float) -> tuple[Response, Target]:
+        """Returns the best answer of the nodes, and its node for `start_call`."""
+        call, _, target = self._best_call(method, request, timeout)
+        return call.result(), target
+
+    def start_call(self, target: Target, method: Method[Response], request: Message, timeout: float) -> Any:
+        """Starts one attempt on one node. The call is cancelled if the caller drops it."""
+        node = self._connections.hold(target)
+        try:
+            call = node.start(method, request, timeout, lambda _: None)
+            self._connections.hold_until_done(target, call)
+            return call
+        finally:
+            self._connections.release([node])
 
     def open_stream(self, method: Method[Response], request: Message, timeout: float | None = None) -> "Stream[Response]":
         """Opens a stream on the best node that accepts it."""
-        call, _, address = self._best_call(method, request, timeout)
-        return Stream(call, address)
+        call, _, target = self._best_call(method, request, timeout)
+        return Stream(call, str(target))
 
-    def _best_call(self, method: Method[Response], request: Message, timeout: float | None) -> tuple[Any, dict[str, str], str]:
+    def _best_call(self, method: Method[Response], request: Message, timeout: float | None) -> tuple[Any, dict[str, str], Target]:
         """Makes the attempts of a call. Returns the gRPC call with the best answer, and cancels the others."""
         self._close_unused()
         attempts = self.config.attempts(method.kind, timeout)
@@ -232,7 +247,7 @@ class Cluster:
             del calls[call]
             if method.streams_responses:
                 self._connections.hold_until_done(target, call)
-            return call, headers, str(target)
+            return call, headers, target
         finally:
             _cancel_all(calls)
             self._connections.release(held.values())
@@ -256,15 +271,30 @@ class AsyncCluster:
 
     async def call(self, method: Method[Response], request: Message, timeout: float | None = None) -> tuple[Response, dict[str, str], str]:
         """Returns the best answer of the nodes, its headers and the address of its node."""
-        call, headers, address = await self._best_call(method, request, timeout)
-        return await call, headers, address
+        call, headers, target = await self._best_call(method, request, timeout)
+        return await call, headers, str(target)
+
+    async def call_any_node(self, method: Method[Response], request: Message, timeout: float) -> tuple[Response, Target]:
+        """Returns the best answer of the nodes, and its node for `start_call`."""
+        call, _, target = await self._best_call(method, request, timeout)
+        return await call, target
+
+    def start_call(self, target: Target, method: Method[Response], request: Message, timeout: float) -> Any:
+        """Starts one attempt on one node. The call is cancelled if the caller drops it."""
+        node = self._connections.hold(target)
+        try:
+            call = node.start(method, request, timeout)
+            self._connections.hold_until_done(target, call)
+            return call
+        finally:
+            self._connections.release([node])
 
     async def open_stream(self, method: Method[Response], request: Message, timeout: float | None = None) -> "AsyncStream[Response]":
         """Opens a stream on the best node that accepts it."""
-        call, _, address = await self._best_call(method, request, timeout)
-        return AsyncStream(call, address)
+        call, _, target = await self._best_call(method, request, timeout)
+        return AsyncStream(call, str(target))
 
-    async def _best_call(self, method: Method[Response], request: Message, timeout: float | None) -> tuple[Any, dict[str, str], str]:
+    async def _best_call(self, method: Method[Response], request: Message, timeout: float | None) -> tuple[Any, dict[str, str], Target]:
         """Makes the attempts of a call. Returns the gRPC call with the best answer, and cancels the others."""
         await self._close_unused()
         attempts = self.config.attempts(method.kind, timeout)
@@ -305,7 +335,7 @@ class AsyncCluster:
             del calls[call]
             if method.streams_responses:
                 self._connections.hold_until_done(target, call)
-            return call, headers, str(target)
+            return call, headers, target
         finally:
             _cancel_all(waiting)
             _cancel_all(calls)

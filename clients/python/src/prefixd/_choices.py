@@ -1,0 +1,182 @@
+"""What a client remembers between calls of `choose`: engines, their failures, and the fallback. It does no IO."""
+
+import array
+import json
+import math
+import re
+import threading
+import time
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import xxhash
+
+from prefixd import _messages
+from prefixd._chooser import EngineChooser, InFlightRequest
+from prefixd._proto import gateway_pb2 as pb
+from prefixd.results import CacheTier, Engine, ReplicaScore, Route
+
+_FAILURE_S = 10.0
+"""Time for which all requests avoid a failed engine."""
+_MAX_MODELS = 1024
+_TOKEN_BYTES = 4
+"""Estimated size of a token in a body."""
+_MAX_COMPARED_TOKENS = 65_536
+"""The fallback reads only this much of a prompt, which bounds its CPU time."""
+_CONVERSATION_TOKENS = 256
+"""Beginning of a plain prompt that identifies its conversation."""
+_MODEL = re.compile(rb'"model"\s*:\s*"([^"\\]{1,256})"')
+
+
+@dataclass(slots=True)
+class _Model:
+    """The last known engines of a model."""
+
+    engines: list[Engine] = field(default_factory=list)
+    version: int = 0
+    """`engines_version` of the list; 0 if the list doesn't come from `Choose`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fallback:
+    """An engine that the client has chosen without the nodes."""
+
+    engine: Engine
+    prompt_tokens: int
+    in_flight: InFlightRequest
+
+
+class Choices:
+    """State that all requests of a client share. It is thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._models: dict[tuple[str, str, str], _Model] = {}
+        self._avoided_until: dict[str, float] = {}
+        self._chooser = EngineChooser()
+        self.logged_at = -math.inf
+        """Time of the last warning about a failed call."""
+
+    def prepare(self, call: pb.ChooseRequest, excluded: Collection[str]) -> None:
+        """Adds to a call the engines to avoid, and the version of the known engines."""
+        # To parse a long body would cost more than the call. A wrong guess only makes the node send its list.
+        guess = None if call.model else _MODEL.search(call.body)
+        name = guess[1].decode(errors="replace") if guess else call.model
+        with self._lock:
+            model = self._models.get((call.tenant_id, call.pool, name)) or _Model()
+            avoided = self._avoided()
+        if avoided:
+            candidates = _candidates(model.engines, call.allowed_engines, excluded)
+            if candidates and all(_is_named(engine, avoided) for engine in candidates):
+                avoided = []
+        call.excluded_engines[:] = [*excluded, *(engine for engine in avoided if engine not in excluded)]
+        call.known_engines_version = model.version
+
+    def learn(self, call: pb.ChooseRequest, response: pb.ChooseResponse) -> None:
+        """Keeps the list of engines that a response has."""
+        if response.engines:
+            key = (call.tenant_id, call.pool, _model_name(call, _parse(call.body)))
+            with self._lock:
+                self._store(key, _Model([_messages.engine(engine) for engine in response.engines], response.engines_version))
+
+    def learn_registered(self, tenant: str, name: str, engines: list[Engine]) -> None:
+        """Keeps the registered engines of a model. A list from `Choose` is better, because it has engines without a sidecar too."""
+        key = (tenant, "", name)
+        with self._lock:
+            if key not in self._models or self._models[key].version == 0:
+                self._store(key, _Model(engines))
+
+    def known_engines(self, tenant: str, name: str) -> list[Engine]:
+        """Returns the last known engines of a model."""
+        with self._lock:
+            return list(self._models.get((tenant, "", name), _Model()).engines)
+
+    def avoid(self, engine: str) -> None:
+        """Records the failure of an engine. An engine that fails at once has no load, and would attract all requests."""
+        with self._lock:
+            self._avoided_until[engine] = time.monotonic() + _FAILURE_S
+
+    def fall_back(self, call: pb.ChooseRequest, excluded: Collection[str]) -> Fallback | None:
+        """Chooses among the last known engines. Returns None if none is left."""
+        body = _parse(call.body)
+        tokens = _stand_in_tokens(call)
+        conversation = _conversation(call, body)
+        with self._lock:
+            model = self._models.get((call.tenant_id, call.pool, _model_name(call, body))) or _Model()
+            candidates = _candidates(model.engines, call.allowed_engines, excluded)
+            avoided = self._avoided()
+            working = [engine for engine in candidates if not _is_named(engine, avoided)]
+            engines = {engine.replica_id: engine for engine in working or candidates}
+            if not engines:
+                return None
+            route = None
+            if conversation is not None:
+                # All processes compute the same engine. With half of the prompt as its match, that engine keeps the
+                # conversation until it is about twice as busy as another one.
+                usual = max(engines, key=lambda engine: xxhash.xxh3_64_intdigest(engine.encode(), conversation))
+                route = Route((ReplicaScore(usual, 0.0, len(tokens) // 2, 0.0, CacheTier.UNSPECIFIED),), "PREFIX_MATCH")
+            self._chooser.set_engines(engines)
+            in_flight = self._chooser.choose(tokens, route)
+        if call.body and not body.get("stream"):
+            # The first token won't be visible, and the prompt must not stay queued for the whole response.
+            in_flight.first_token()
+        return Fallback(engines[in_flight.engine], len(call.token_ids) or len(call.body) // _TOKEN_BYTES, in_flight)
+
+    def _store(self, key: tuple[str, str, str], model: _Model) -> None:
+        self._models.pop(key, None)
+        self._models[key] = model
+        if len(self._models) > _MAX_MODELS:
+            del self._models[next(iter(self._models))]
+
+    def _avoided(self) -> list[str]:
+        now = time.monotonic()
+        self._avoided_until = {engine: until for engine, until in self._avoided_until.items() if until > now}
+        return list(self._avoided_until)
+
+
+def _candidates(known: Iterable[Engine], allowed: Collection[str], excluded: Collection[str]) -> list[Engine]:
+    """Returns the engines that a request may use. If no allowed engine is known, their names stand for them."""
+    engines = [engine for engine in known if not allowed or _is_named(engine, allowed)]
+    if not engines:
+        engines = [Engine(name, name.rstrip("/") if "://" in name else "") for name in allowed]
+    return [engine for engine in engines if not _is_named(engine, excluded)]
+
+
+def _is_named(engine: Engine, names: Collection[str]) -> bool:
+    """Returns true if one of the names is the engine's replica id, URL or HOST:PORT."""
+    address = engine.url.partition("://")[2].partition("/")[0]
+    return any(name and (name == engine.replica_id or name.rstrip("/") in (engine.url, address)) for name in names)
+
+
+def _parse(body: bytes) -> dict[str, Any]:
+    """Returns the fields of a body; none if it is invalid."""
+    try:
+        fields = json.loads(body)
+    except (ValueError, RecursionError):
+        return {}
+    return fields if isinstance(fields, dict) else {}
+
+
+def _model_name(call: pb.ChooseRequest, body: dict[str, Any]) -> str:
+    return call.model or str(body.get("model", ""))
+
+
+def _stand_in_tokens(call: pb.ChooseRequest) -> Sequence[int]:
+    """Returns the token ids, or else the bytes of the body as numbers, so that requests with a common beginning share blocks."""
+    if call.token_ids:
+        return call.token_ids[:_MAX_COMPARED_TOKENS]
+    body = call.body
+    return array.array("I", body[: min(len(body) // _TOKEN_BYTES, _MAX_COMPARED_TOKENS) * _TOKEN_BYTES])
+
+
+def _conversation(call: pb.ChooseRequest, body: dict[str, Any]) -> int | None:
+    """Returns a hash that all turns of a conversation share; None if the prompt is too short to have one."""
+    prompt = call.token_ids or body.get("messages") or body.get("input") or body.get("prompt") or ""
+    if isinstance(prompt, list) and isinstance(prompt[0], dict):
+        question = next((message for message in prompt if isinstance(message, dict) and message.get("role") == "user"), prompt[0])
+        return xxhash.xxh3_64_intdigest(ascii(question.get("content")).encode())
+    length = _CONVERSATION_TOKENS * (_TOKEN_BYTES if isinstance(prompt, str) else 1)
+    if not isinstance(prompt, Sequence) or len(prompt) < length:
+        return None
+    return xxhash.xxh3_64_intdigest(ascii(prompt[:length]).encode())

@@ -1,0 +1,104 @@
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class ChooseRequest(_message.Message):
+    __slots__ = ("tenant_id", "request_id", "path", "body", "token_ids", "model", "cache_salt", "excluded_engines", "allowed_engines", "pool", "known_engines_version")
+    TENANT_ID_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    PATH_FIELD_NUMBER: _ClassVar[int]
+    BODY_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_IDS_FIELD_NUMBER: _ClassVar[int]
+    MODEL_FIELD_NUMBER: _ClassVar[int]
+    CACHE_SALT_FIELD_NUMBER: _ClassVar[int]
+    EXCLUDED_ENGINES_FIELD_NUMBER: _ClassVar[int]
+    ALLOWED_ENGINES_FIELD_NUMBER: _ClassVar[int]
+    POOL_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_ENGINES_VERSION_FIELD_NUMBER: _ClassVar[int]
+    tenant_id: str
+    request_id: int
+    path: str
+    body: bytes
+    token_ids: _containers.RepeatedScalarFieldContainer[int]
+    model: str
+    cache_salt: str
+    excluded_engines: _containers.RepeatedScalarFieldContainer[str]
+    allowed_engines: _containers.RepeatedScalarFieldContainer[str]
+    pool: str
+    known_engines_version: int
+    def __init__(self, tenant_id: _Optional[str] = ..., request_id: _Optional[int] = ..., path: _Optional[str] = ..., body: _Optional[bytes] = ..., token_ids: _Optional[_Iterable[int]] = ..., model: _Optional[str] = ..., cache_salt: _Optional[str] = ..., excluded_engines: _Optional[_Iterable[str]] = ..., allowed_engines: _Optional[_Iterable[str]] = ..., pool: _Optional[str] = ..., known_engines_version: _Optional[int] = ...) -> None: ...
+
+class ChooseResponse(_message.Message):
+    __slots__ = ("engine", "reason", "prompt_tokens", "cached_tokens", "is_exact", "engines_version", "engines")
+    ENGINE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    IS_EXACT_FIELD_NUMBER: _ClassVar[int]
+    ENGINES_VERSION_FIELD_NUMBER: _ClassVar[int]
+    ENGINES_FIELD_NUMBER: _ClassVar[int]
+    engine: Engine
+    reason: str
+    prompt_tokens: int
+    cached_tokens: int
+    is_exact: bool
+    engines_version: int
+    engines: _containers.RepeatedCompositeFieldContainer[Engine]
+    def __init__(self, engine: _Optional[_Union[Engine, _Mapping[str, object]]] = ..., reason: _Optional[str] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., is_exact: bool = ..., engines_version: _Optional[int] = ..., engines: _Optional[_Iterable[_Union[Engine, _Mapping[str, object]]]] = ...) -> None: ...
+
+class Engine(_message.Message):
+    __slots__ = ("replica_id", "url", "headers")
+    class HeadersEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
+    URL_FIELD_NUMBER: _ClassVar[int]
+    HEADERS_FIELD_NUMBER: _ClassVar[int]
+    replica_id: str
+    url: str
+    headers: _containers.ScalarMap[str, str]
+    def __init__(self, replica_id: _Optional[str] = ..., url: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ...) -> None: ...
+
+class ReportProgressRequest(_message.Message):
+    __slots__ = ("tenant_id", "progress")
+    TENANT_ID_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    tenant_id: str
+    progress: _containers.RepeatedCompositeFieldContainer[Progress]
+    def __init__(self, tenant_id: _Optional[str] = ..., progress: _Optional[_Iterable[_Union[Progress, _Mapping[str, object]]]] = ...) -> None: ...
+
+class ReportProgressResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class Progress(_message.Message):
+    __slots__ = ("request_id", "event", "status", "response_id")
+    class Event(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        RUNNING: _ClassVar[Progress.Event]
+        FIRST_TOKEN: _ClassVar[Progress.Event]
+        COMPLETED: _ClassVar[Progress.Event]
+        FAILED: _ClassVar[Progress.Event]
+        CANCELLED: _ClassVar[Progress.Event]
+    RUNNING: Progress.Event
+    FIRST_TOKEN: Progress.Event
+    COMPLETED: Progress.Event
+    FAILED: Progress.Event
+    CANCELLED: Progress.Event
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    EVENT_FIELD_NUMBER: _ClassVar[int]
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    RESPONSE_ID_FIELD_NUMBER: _ClassVar[int]
+    request_id: int
+    event: Progress.Event
+    status: int
+    response_id: str
+    def __init__(self, request_id: _Optional[int] = ..., event: _Optional[_Union[Progress.Event, str]] = ..., status: _Optional[int] = ..., response_id: _Optional[str] = ...) -> None: ...

@@ -1,0 +1,208 @@
+"""`choose` of both clients, against nodes that the tests script."""
+
+import asyncio
+import threading
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+from typing import Any
+
+import grpc
+import pytest
+from google.protobuf.message import Message
+
+import prefixd
+from prefixd import _choices, _progress
+from prefixd._proto import gateway_pb2 as pb
+from tests.conftest import result
+from tests.fake_node import FakeNode
+
+CHAT = "/v1/chat/completions"
+BODY = b'{"messages": [{"role": "user", "content": "Hi"}], "model": "m"}'
+ENGINES = [pb.Engine(replica_id=name, url=f"http://{name}:8000", headers={"x-rank": name}) for name in "abc"]
+
+
+def first_engine(request: Any, _: object) -> Message:
+    """Chooses the first engine that isn't excluded."""
+    if not isinstance(request, pb.ChooseRequest):
+        return pb.ReportProgressResponse()
+    engine = next((engine for engine in ENGINES if engine.replica_id not in request.excluded_engines), None)
+    engines = [] if request.known_engines_version == 7 else ENGINES
+    return pb.ChooseResponse(engine=engine, reason="r", prompt_tokens=9, cached_tokens=8, is_exact=True, engines_version=7, engines=engines)
+
+
+def choices(node: FakeNode) -> list[pb.ChooseRequest]:
+    return [request for request in node.requests if isinstance(request, pb.ChooseRequest)]
+
+
+def progress(node: FakeNode) -> list[pb.Progress]:
+    return [event for request in node.requests if isinstance(request, pb.ReportProgressRequest) for event in request.progress]
+
+
+def events(node: FakeNode) -> list[str]:
+    return [pb.Progress.Event.Name(report.event) for report in progress(node)]
+
+
+async def until(condition: Callable[[], object]) -> None:
+    for _ in range(3000):
+        if condition():
+            return
+        await asyncio.sleep(0.01)
+    raise AssertionError("the condition never held")
+
+
+@asynccontextmanager
+async def choose(client: Any, *arguments: Any, **keywords: Any) -> AsyncIterator[Any]:
+    """The `with` statement of either client."""
+    if isinstance(client, prefixd.AsyncClient):
+        async with client.choose(*arguments, **keywords) as request:
+            yield request
+    else:
+        with client.choose(*arguments, **keywords) as chosen:
+            yield chosen
+
+
+@pytest.fixture
+def scripted(fake_node: Callable[..., FakeNode]) -> FakeNode:
+    return fake_node(answer=first_engine)
+
+
+@pytest.fixture
+def client(connect: Callable[..., Any], scripted: FakeNode) -> Any:
+    return connect(scripted.address, lookup_timeout=10)
+
+
+async def test_a_request_is_sent_unchanged_and_its_progress_is_reported(client: Any, scripted: FakeNode) -> None:
+    async with choose(client, BODY, CHAT, pool="p", tenant="t") as request:
+        assert (request.engine, request.url, request.headers) == ("a", "http://a:8000", {"x-rank": "a"})
+        assert (request.prompt_tokens, request.cached_tokens, request.is_exact, request.reason) == (9, 8, True, "r")
+        request.first_token()
+        request.first_token()
+        await until(lambda: events(scripted))
+        request.response_id = "resp_1"
+    await until(lambda: len(events(scripted)) == 2)
+    (call,) = choices(scripted)
+    assert (call.body, call.path, call.pool, call.tenant_id) == (BODY, CHAT, "p", "t")
+    assert progress(scripted) == [
+        pb.Progress(request_id=call.request_id, event=pb.Progress.FIRST_TOKEN),
+        pb.Progress(request_id=call.request_id, event=pb.Progress.COMPLETED, response_id="resp_1"),
+    ]
+    assert scripted.requests[-1].tenant_id == "t"
+
+
+async def test_an_exception_and_a_closed_client_cancel_their_requests(client: Any, scripted: FakeNode) -> None:
+    with pytest.raises(KeyError):
+        async with choose(client, BODY, CHAT):
+            raise KeyError
+    request = await result(client.choose(BODY, CHAT))
+    await result(client.close())
+    request.complete()
+    assert events(scripted) == ["CANCELLED", "CANCELLED"]
+
+
+async def test_an_open_request_is_reported_until_it_is_dropped(client: Any, scripted: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_progress, "_RUNNING_INTERVAL_S", 0.02)
+    request = await result(client.choose(BODY, CHAT))
+    await until(lambda: events(scripted)[:2] == ["RUNNING", "RUNNING"])
+    del request
+    await until(lambda: "CANCELLED" in events(scripted))
+    await until(lambda: not any(thread.name == "prefixd-progress" for thread in threading.enumerate()))
+
+
+async def test_overlapping_attempts_share_an_id(connect: Callable[..., Any], fake_node: Callable[..., FakeNode]) -> None:
+    silent, working = fake_node(answer=first_engine, hangs=True), fake_node(answer=first_engine)
+    client = connect([silent.address, working.address], lookup_timeout=10)
+    while not choices(silent):
+        async with choose(client, BODY, CHAT) as request:
+            assert request.reason == "r"
+    await result(client.close())
+    ids = [call.request_id for call in choices(working)]
+    assert choices(silent)[0].request_id in ids
+    assert {report.request_id for report in progress(working)} == set(ids)
+    assert progress(silent) == []
+
+
+async def test_a_failed_engine_is_avoided_for_a_while(client: Any, scripted: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    now = [time.monotonic()]
+    monkeypatch.setattr(_choices, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    async with choose(client, BODY, CHAT) as request:
+        assert await result(request.retry(500))
+        assert await result(request.retry(429))
+        assert request.engine == "c"
+    async with choose(client, BODY, CHAT) as request:
+        assert request.engine == "b"
+    now[0] += 11
+    async with choose(client, BODY, CHAT) as request:
+        assert request.engine == "a"
+    await result(client.close())
+    assert len({call.request_id for call in choices(scripted)}) == 5
+    assert sorted(report.status for report in progress(scripted) if report.event == pb.Progress.FAILED) == [429, 500]
+
+
+async def test_failed_engines_are_tried_again_if_no_other_is_left(client: Any) -> None:
+    async with choose(client, BODY, CHAT) as request:
+        assert [await result(request.retry()) for _ in range(4)] == [True, True, False, False]
+        assert request.engine is None
+    async with choose(client, BODY, CHAT) as request:
+        assert (request.engine, request.reason) == ("a", "r")
+
+
+@pytest.mark.parametrize("code", [grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.OUT_OF_RANGE, grpc.StatusCode.PERMISSION_DENIED])
+async def test_the_fallback_uses_the_last_known_engines_of_the_model(
+    client: Any, scripted: FakeNode, code: grpc.StatusCode, caplog: pytest.LogCaptureFixture
+) -> None:
+    for _ in range(2):
+        (await result(client.choose(BODY, CHAT))).complete()
+    assert [call.known_engines_version for call in choices(scripted)] == [0, 7]
+    scripted.code = code
+
+    async with choose(client, BODY, CHAT, exclude=["a:8000", "http://b:8000/"]) as request:
+        assert (request.engine, request.url, request.headers) == ("c", "http://c:8000", {"x-rank": "c"})
+        assert (request.reason, request.is_exact, type(request.error)) == ("fallback", False, prefixd.RefusedError)
+    async with choose(client, token_ids=[1, 2], model="m", engines=["b"]) as request:
+        assert request.url == "http://b:8000"
+    async with choose(client, {"model": "other"}, CHAT) as request:
+        assert request.engine is None
+    async with choose(client, {"model": "other"}, CHAT, engines=["http://x:1"]) as request:
+        assert request.url == "http://x:1"
+    assert len(caplog.records) == 1
+
+
+async def test_a_nested_model_does_not_change_the_engines_of_that_model(client: Any, scripted: FakeNode) -> None:
+    (await result(client.choose({"metadata": {"model": "other"}, "model": "m"}, CHAT))).complete()
+    scripted.code = grpc.StatusCode.UNIMPLEMENTED
+    assert (await result(client.choose({"model": "other"}, CHAT))).engine is None
+    assert (await result(client.choose({"model": "m"}, CHAT))).engine is not None
+
+
+async def test_the_fallback_keeps_conversations_together_and_spreads_load(client: Any, scripted: FakeNode) -> None:
+    scripted.code = grpc.StatusCode.UNIMPLEMENTED
+
+    async def start(*texts: str) -> Any:
+        messages = [{"role": "system", "content": "Be brief."}, *({"role": "user", "content": text} for text in texts)]
+        return await result(client.choose({"model": "m", "messages": messages}, CHAT, engines=["a", "b", "c"]))
+
+    used = set()
+    for number in range(20):
+        first = await start(f"question {number}")
+        first.complete()
+        second = await start(f"question {number}", "Why?")
+        second.complete()
+        assert first.engine == second.engine
+        used.add(first.engine)
+    assert used == {"a", "b", "c"}
+    counts = Counter([(await start("same")).engine for _ in range(30)])
+    assert min(counts[engine] for engine in used) >= 5, counts
+
+
+@pytest.mark.parametrize(
+    "body",
+    [b"", b"\xff{", b"[" * 100_000, "\ud800", b"[]", *(f'{{"model": [], "messages": {value}}}' for value in ("1", '{"a": 1}', "[1]", "[{}]"))],
+    ids=range(9),
+)
+async def test_no_prompt_raises_an_exception(client: Any, scripted: FakeNode, body: object) -> None:
+    for scripted.code in (None, grpc.StatusCode.INTERNAL):
+        assert (await result(client.choose(body, "/\ud800", engines=["a"]))).engine == "a"
+        assert (await result(client.choose(token_ids=[-1, "x"], model="m", engines=["a"]))).engine == "a"

@@ -107,6 +107,19 @@ fn replica_id_of_address(address: &str) -> Result<String> {
     Ok(format!("{}:{}{}", url.host(), url.port(), url.path()))
 }
 
+/// Earlier versions took the default replica id from `--engine` even with `--address`, and saved the blocks under it.
+/// An id that also fits another engine is left out, because the saved blocks may be that engine's.
+fn set_earlier_ids(engines: &mut [EngineSettings]) {
+    let earlier_ids: Vec<String> = engines.iter().map(|engine| default_replica_id(&engine.api.url)).collect();
+    for (index, id) in earlier_ids.iter().enumerate() {
+        let is_shared = earlier_ids.iter().filter(|other| *other == id).count() > 1;
+        let is_in_use = engines.iter().any(|engine| engine.replica_id == *id);
+        if !is_shared && !is_in_use {
+            engines[index].earlier_replica_id = Some(id.clone());
+        }
+    }
+}
+
 impl Args {
     /// Returns the settings of each engine.
     ///
@@ -162,6 +175,9 @@ impl Args {
                 budget: Arc::clone(&budget),
                 ..EngineSettings::new(api)
             });
+        }
+        if self.replica_id.is_empty() {
+            set_earlier_ids(&mut engines);
         }
         Ok(engines)
     }
@@ -248,6 +264,21 @@ mod tests {
         let id =
             |server: &str| engines(&format!("--engine 127.0.0.1:1 --server {server}")).unwrap().remove(0).replica_id;
         assert_eq!(id("node:9"), id("127.0.0.1:9"));
+    }
+
+    #[test]
+    fn an_engine_has_an_earlier_id_only_if_its_address_has_replaced_an_id_of_its_own() {
+        for (flags, expected) in [
+            ("--engine a:1,b:1 --address c:1,b:1", [Some("a:1"), None]),
+            ("--engine a:1,b:1", [None, None]),
+            ("--engine a:1,b:1 --address c:1,d:1 --replica-id x,y", [None, None]),
+            ("--engine a:1,b:1 --address c:1,a:1", [None, Some("b:1")]),
+            ("--engine http://a:1/x,http://a:1/y --address c:1,d:1", [None, None]),
+        ] {
+            let engines = engines(flags).unwrap();
+            let ids: Vec<_> = engines.iter().map(|engine| engine.earlier_replica_id.as_deref()).collect();
+            assert_eq!(ids, expected, "{flags}");
+        }
     }
 
     #[test]

@@ -366,18 +366,24 @@ async fn open_state(settings: &EngineSettings, identity: Identity) -> State {
     let Some(dir) = settings.state_dir.clone() else { return State::default() };
     let max_bytes = settings.budget.block_bytes();
     let has_own_folder = settings.in_pool.is_some();
+    let earlier_id = settings.earlier_id_of(&identity);
     let open = move || {
         if has_own_folder {
             trim_folder(&dir, max_bytes);
         }
-        StateFile::open(&dir, &identity, max_bytes).inspect_err(|error| {
-            tracing::warn!(folder = %dir.display(), %error, "can't keep the engine's blocks across a restart: set --state-dir");
-        })
+        let (file, mut saved) = match StateFile::open(&dir, &identity, max_bytes) {
+            Ok(opened) => opened,
+            Err(error) => {
+                tracing::warn!(folder = %dir.display(), %error, "can't keep the engine's blocks across a restart: set --state-dir");
+                return State::default();
+            }
+        };
+        if let (None, Some(earlier_id)) = (&saved, earlier_id) {
+            saved = file.read_earlier(&identity, &earlier_id, max_bytes);
+        }
+        State { file: Some(file), saved }
     };
-    match tokio::task::spawn_blocking(open).await {
-        Ok(Ok((file, saved))) => State { file: Some(file), saved },
-        _ => State::default(),
-    }
+    tokio::task::spawn_blocking(open).await.unwrap_or_default()
 }
 
 /// The latest multiple of an interval after a fixed time of this process. Work that is timed by it happens together for

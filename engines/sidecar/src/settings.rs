@@ -31,6 +31,8 @@ pub struct EngineSettings {
     pub api: EngineApi,
     /// Replica id, without the data-parallel rank.
     pub replica_id: String,
+    /// Replica id under which an earlier version has saved the blocks, if it isn't `replica_id`.
+    pub earlier_replica_id: Option<String>,
     /// URL for gateways; empty if none is known.
     pub address: String,
     /// Tenant whose prompts the engine gets.
@@ -96,6 +98,7 @@ impl EngineSettings {
     pub fn new(api: EngineApi) -> Self {
         Self {
             replica_id: default_replica_id(&api.url),
+            earlier_replica_id: None,
             address: api.to_string(),
             api,
             tenant: "default".into(),
@@ -164,6 +167,12 @@ impl EngineSettings {
             return Err(Unreportable::NoModel);
         }
         Ok(())
+    }
+
+    /// Returns the earlier replica id of the data-parallel rank that has this identity.
+    pub(crate) fn earlier_id_of(&self, identity: &Identity) -> Option<String> {
+        let rank_suffix = identity.replica.replica_id.strip_prefix(&self.replica_id)?;
+        Some(format!("{}{rank_suffix}", self.earlier_replica_id.as_ref()?))
     }
 
     /// Returns the registration of one of the data-parallel `ranks`.

@@ -1,12 +1,13 @@
 //! Saves a replica's blocks to a file, so that a restarted sidecar can resume. An engine announces each block only
 //! once, and its replay buffer is short. The file contains hashes, but no tokens.
 
-use crate::blocks::BlockMap;
+use crate::blocks::{BlockMap, Inconvertible, MapV1, MapV2};
 use crate::reporter::{Identity, Reporter};
 use crate::subscription::Position;
 use prefixd_kinds::metrics::MAX_RANKS;
 use prefixd_storage::atomic_file::{read_synced, write_atomically};
 use prefixd_storage::codec::{self, CodecError, Magic};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::fs::{self, DirBuilder, File};
@@ -19,7 +20,7 @@ use tokio::task::JoinHandle;
 use xxhash_rust::xxh3::xxh3_128;
 
 const MAGIC: Magic = *b"PXSB";
-/// Version of the format. Raise it with every change of [`BlockMap`]'s fields, and keep reading released versions.
+/// Version of the format. Raise it with every change of [`BlockMap`]'s fields, and keep reading earlier versions.
 const VERSION: u16 = 3;
 /// Largest file.
 const MAX_BYTES: usize = 2 << 30;
@@ -109,7 +110,7 @@ impl StateFile {
     /// the file system.
     ///
     /// # Errors
-    /// The folder can't be created, other users can write to it, or the file has another version and must be kept.
+    /// The folder can't be created, other users can write to it, or the file has a later version and must be kept.
     pub(crate) fn open(dir: &Path, identity: &Identity, max_bytes: usize) -> io::Result<(Self, Option<Saved>)> {
         DirBuilder::new().recursive(true).mode(PRIVATE_DIR_MODE).create(dir)?;
         let folder = fs::metadata(dir)?;
@@ -118,21 +119,29 @@ impl StateFile {
         if dir == default_state_dir() && !is_private {
             return Err(io::Error::other("other users can write to it"));
         }
-        let Identity { tenant_id, model_id, replica, .. } = identity;
-        let names = format!("{:?}", [tenant_id, model_id, &replica.replica_id, &replica.hash_scheme]);
-        let path = dir.join(format!("{:032x}.{EXTENSION}", xxh3_128(names.as_bytes())));
+        let path = path_of(dir, identity, &identity.replica.replica_id);
         let saved = match read(&path, max_bytes) {
             Ok(saved) => saved,
-            Err(error) if is_other_version(&error) => {
+            Err(error) if is_unknown_version(&error) => {
                 return Err(io::Error::other(format!("{error}; delete {} and restart", path.display())));
             }
             Err(error) => {
-                tracing::warn!(file = %path.display(), %error, "ignoring the blocks that the last sidecar saved");
+                warn_of_ignored(&path, &error);
                 None
             }
         };
         remove_old_files(dir);
         Ok((Self { path, saved: None, saved_at: Instant::now(), writing: None }, saved))
+    }
+
+    /// Reads what a replica has saved under an earlier id, unless it has its own file by now. The earlier file stays
+    /// until it is [too old](MAX_AGE), because another sidecar may have that id. Blocks on the file system.
+    pub(crate) fn read_earlier(&self, identity: &Identity, earlier_id: &str, max_bytes: usize) -> Option<Saved> {
+        if self.path.exists() {
+            return None;
+        }
+        let path = path_of(self.path.parent()?, identity, earlier_id);
+        read(&path, max_bytes).inspect_err(|error| warn_of_ignored(&path, error)).ok()?
     }
 
     /// Starts to write the blocks, if they have changed and the last write was long enough ago.
@@ -179,13 +188,38 @@ impl StateFile {
     }
 }
 
-fn read(path: &Path, max_bytes: usize) -> io::Result<Option<Saved>> {
-    let Some(bytes) = read_synced(path, max_bytes.min(MAX_BYTES))? else { return Ok(None) };
-    let saved: Saved = codec::decode_within(MAGIC, VERSION..=VERSION, &bytes, MAX_BYTES).map_err(io::Error::other)?;
-    Ok(Some(Saved { map: saved.map.restored(), ..saved }))
+fn path_of(dir: &Path, identity: &Identity, replica_id: &str) -> PathBuf {
+    let Identity { tenant_id, model_id, replica, .. } = identity;
+    let names = format!("{:?}", [tenant_id.as_str(), model_id, replica_id, &replica.hash_scheme]);
+    dir.join(format!("{:032x}.{EXTENSION}", xxh3_128(names.as_bytes())))
 }
 
-fn is_other_version(error: &io::Error) -> bool {
+fn read(path: &Path, max_bytes: usize) -> io::Result<Option<Saved>> {
+    let Some(bytes) = read_synced(path, max_bytes.min(MAX_BYTES))? else { return Ok(None) };
+    let saved = match codec::decode_within::<Saved>(MAGIC, VERSION..=VERSION, &bytes, MAX_BYTES) {
+        Ok(saved) => Saved { map: saved.map.restored(), ..saved },
+        Err(CodecError::UnsupportedVersion { found: 1, .. }) => convert::<MapV1>(1, &bytes)?,
+        Err(CodecError::UnsupportedVersion { found: 2, .. }) => convert::<MapV2>(2, &bytes)?,
+        Err(error) => return Err(io::Error::other(error)),
+    };
+    Ok(Some(saved))
+}
+
+/// Decodes a file of an earlier version, whose map has the type `Map`.
+fn convert<Map>(version: u16, bytes: &[u8]) -> io::Result<Saved>
+where
+    Map: DeserializeOwned + TryInto<BlockMap, Error = Inconvertible>,
+{
+    let old: Saved<Map> = codec::decode_within(MAGIC, version..=version, bytes, MAX_BYTES).map_err(io::Error::other)?;
+    let map = old.map.try_into().map_err(io::Error::other)?;
+    Ok(Saved { started_at: old.started_at, position: old.position, map })
+}
+
+fn warn_of_ignored(path: &Path, error: &io::Error) {
+    tracing::warn!(file = %path.display(), %error, "ignoring the blocks that the last sidecar saved");
+}
+
+fn is_unknown_version(error: &io::Error) -> bool {
     matches!(error.get_ref().and_then(|cause| cause.downcast_ref()), Some(CodecError::UnsupportedVersion { .. }))
 }
 
@@ -226,18 +260,19 @@ mod tests {
     use super::*;
     use crate::decode::{Adapter, Attention, Batch, Event, Medium, Removed, Stored};
     use crate::subscription::Update;
+    use prefixd_index::fingerprint::{self, HYBRID_MARKER, resume_point};
     use prefixd_test_support::fixtures::{children, examples, releases};
+    use std::collections::BTreeSet;
 
     #[test]
-    fn replaces_a_damaged_file_but_no_file_of_another_version() {
+    fn replaces_a_damaged_file_but_no_file_of_a_later_version() {
         let dir = tempfile::tempdir().unwrap();
         let open = || StateFile::open(dir.path(), &Identity::default(), MAX_BYTES);
         let path = open().unwrap().0.path;
-        for version in [VERSION - 1, VERSION + 1] {
-            fs::write(&path, codec::encode(MAGIC, version, "other blocks").unwrap()).unwrap();
-            let error = open().err().unwrap().to_string();
-            assert!(error.contains(&format!("format version {version} is not readable")), "{error}");
-        }
+        let version = VERSION + 1;
+        fs::write(&path, codec::encode(MAGIC, version, "other blocks").unwrap()).unwrap();
+        let error = open().err().unwrap().to_string();
+        assert!(error.contains(&format!("format version {version} is not readable")), "{error}");
         fs::write(&path, "damaged").unwrap();
         assert!(open().unwrap().1.is_none());
     }
@@ -256,6 +291,108 @@ mod tests {
             assert_eq!(chains[0].start_tokens, 0);
             assert_eq!(chains[0].tier, 1);
         }
+    }
+
+    /// Opens a replica whose file is one of those in `fixtures/`.
+    fn open_fixture(name: &str) -> Option<Saved> {
+        let dir = tempfile::tempdir().unwrap();
+        let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures").join(name);
+        fs::copy(fixture, path_of(dir.path(), &Identity::default(), "")).unwrap();
+        StateFile::open(dir.path(), &Identity::default(), MAX_BYTES).unwrap().1
+    }
+
+    /// Returns the hashes that a map reports, each with its tier.
+    fn reported(map: &mut BlockMap) -> BTreeSet<(u64, u8)> {
+        map.report_all();
+        let mut entries = BTreeSet::new();
+        for chain in map.take_changes(MAX_BYTES).stored {
+            entries.extend(chain.hashes.iter().map(|hash| (*hash, chain.tier)));
+        }
+        entries
+    }
+
+    /// Returns the prefix hashes of the prompt in the fixtures of version 1.
+    fn prompt_hashes() -> [u64; 4] {
+        let tokens: Vec<u32> = (0..64).collect();
+        fingerprint::chain(&tokens, 16).collect::<Vec<_>>().try_into().unwrap()
+    }
+
+    fn evict(map: &mut BlockMap, name: u64) {
+        map.apply(&Event::Removed(Removed { hashes: vec![name], medium: Medium::Gpu, group: 0 }));
+    }
+
+    #[test]
+    fn reads_the_files_of_nodes_in_versions_2_and_3() {
+        for name in ["v2/node.blocks", "v3/node.blocks"] {
+            let mut map = open_fixture(name).unwrap().map;
+            assert_eq!((map.block_size(), map.held()), (16, 25), "{name}");
+            map.report_all();
+            let [chain] = &map.take_changes(MAX_BYTES).stored[..] else { panic!("{name}") };
+            assert_eq!((chain.hashes.len(), chain.start_tokens, chain.tier), (25, 0, 1), "{name}");
+        }
+    }
+
+    #[test]
+    fn continues_a_prompt_of_version_1_without_its_offloaded_copies() {
+        let [first, second, third, fourth] = prompt_hashes();
+        let Saved { started_at, position, mut map } = open_fixture("v1/offloaded.blocks").unwrap();
+        assert_eq!((started_at, position), (Some(1.5), Position { number: 7, digest: 8 }));
+        assert_eq!(map.adapter_name(1), "sql");
+        assert_eq!(reported(&mut map), BTreeSet::from([(first, 1), (second, 1)]));
+
+        map.apply(&Event::Stored(Stored {
+            hashes: vec![3, 4],
+            parent: Some(2),
+            tokens: (32..64).collect(),
+            block_size: 16,
+            adapter: Adapter::Named("sql".into()),
+            ..Stored::default()
+        }));
+        assert_eq!(reported(&mut map), BTreeSet::from([(first, 1), (second, 1), (third, 1), (fourth, 1)]));
+    }
+
+    #[test]
+    fn the_engine_can_evict_the_blocks_that_version_1_has_recovered() {
+        let mut map = open_fixture("v1/recovered.blocks").unwrap().map;
+        assert_eq!(reported(&mut map), prompt_hashes().map(|hash| (hash, 1)).into());
+        for name in [4, 3, 2, 1] {
+            evict(&mut map, name);
+        }
+        assert_eq!(reported(&mut map), BTreeSet::new());
+    }
+
+    #[test]
+    fn only_the_held_blocks_of_version_1_are_resume_points() {
+        let [first, second, ..] = prompt_hashes();
+        let in_gpu = |hashes: &[u64]| hashes.iter().map(|hash| (*hash, 1)).collect::<BTreeSet<_>>();
+        let mut map = open_fixture("v1/hybrid.blocks").unwrap().map;
+        assert_eq!(reported(&mut map), in_gpu(&[HYBRID_MARKER, first, second, resume_point(second)]));
+        evict(&mut map, 2);
+        assert_eq!(reported(&mut map), in_gpu(&[HYBRID_MARKER, first]));
+    }
+
+    #[test]
+    fn starts_without_the_blocks_that_cannot_be_converted() {
+        for name in ["v1/several-names.blocks", "v1/single-pages.blocks", "v1/router-hashes.blocks"] {
+            assert!(open_fixture(name).is_none(), "{name}");
+        }
+    }
+
+    #[test]
+    fn an_earlier_id_counts_only_until_the_replica_has_its_own_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let identity = Identity::default();
+        let saved = Saved { started_at: None, position: Position::default(), map: hybrid_map() };
+        let earlier_path = path_of(dir.path(), &identity, "earlier");
+        fs::write(&earlier_path, codec::encode(MAGIC, VERSION, &saved).unwrap()).unwrap();
+        let (file, _) = StateFile::open(dir.path(), &identity, MAX_BYTES).unwrap();
+
+        assert_eq!(file.read_earlier(&identity, "earlier", MAX_BYTES).unwrap().map.held(), 3);
+        assert!(earlier_path.exists());
+        let other_tenant = Identity { tenant_id: "other".into(), ..Identity::default() };
+        assert!(file.read_earlier(&other_tenant, "earlier", MAX_BYTES).is_none());
+        fs::write(&file.path, "damaged").unwrap();
+        assert!(file.read_earlier(&identity, "earlier", MAX_BYTES).is_none());
     }
 
     /// Returns the blocks of a hybrid model with an adapter. One block also has a copy in host memory.

@@ -383,7 +383,7 @@ impl BlockMap {
     }
 
     /// Changes the number of twins that are resume points, for the prefix of a block.
-    fn change_resume_entry(&mut self, slot: Slot, twins: fn(u16) -> u16) {
+    pub(super) fn change_resume_entry(&mut self, slot: Slot, twins: fn(u16) -> u16) {
         let Block { fingerprint, end_tokens, adapter, .. } = self.blocks[slot as usize];
         self.change_synthetic(resume_point(fingerprint), end_tokens, adapter, twins);
     }

@@ -13,11 +13,12 @@
 //! can resume a prompt, until `fallback` sees that the engine has other rules. `orphans` recovers blocks whose parent is
 //! unknown, which `guesses` can undo. `pages` merges pages of one token into blocks. `offload` keeps the copies that
 //! survive a reset, and marks what peers can't pull. `twins` combines blocks that have different names, but the same
-//! prefix hash. `memory` forgets cold blocks.
+//! prefix hash. `memory` forgets cold blocks. `earlier` converts the maps that earlier versions have saved.
 
 mod block;
 mod changes;
 mod chunks;
+mod earlier;
 mod fallback;
 mod guesses;
 mod hybrid;
@@ -32,6 +33,7 @@ mod twins;
 
 pub use block::reported_block_tokens;
 pub use changes::{Chain, Changes};
+pub(crate) use earlier::{Inconvertible, MapV1, MapV2};
 pub use orphans::Orphan;
 
 use crate::completeness::Placement;

@@ -42,6 +42,10 @@ impl Sidecar {
         let state_dir = state_dir.map(Path::to_owned);
         let defaults = EngineSettings::new(EngineApi::new(url, None).unwrap());
         let settings = EngineSettings { replica_id: "engine".into(), tenant: "acme".into(), state_dir, ..defaults };
+        Self::run(settings, server)
+    }
+
+    fn run(settings: EngineSettings, server: SocketAddr) -> Self {
         let target = Command::parse_from(["sidecar", "--server", &server.to_string()]).target;
         let cluster = prefixd_sidecar::RemoteCluster::new(target).unwrap();
         let (stop, stopped) = oneshot::channel();
@@ -58,16 +62,20 @@ impl Sidecar {
 
 /// Waits until the condition holds for the replica.
 async fn wait_for(what: &str, cluster: &Cluster, condition: impl Fn(&Replica) -> bool) -> Replica {
+    wait_for_replica("engine", what, cluster, condition).await
+}
+
+async fn wait_for_replica(id: &str, what: &str, cluster: &Cluster, condition: impl Fn(&Replica) -> bool) -> Replica {
     let wait = async {
         loop {
-            if let Some(replica) = cluster.replica("engine").filter(|replica| condition(replica)) {
+            if let Some(replica) = cluster.replica(id).filter(|replica| condition(replica)) {
                 return replica;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
     let outcome = tokio::time::timeout(TIMEOUT, wait).await;
-    outcome.unwrap_or_else(|_| panic!("{what}: {:?}", cluster.replica("engine")))
+    outcome.unwrap_or_else(|_| panic!("{what}: {:?}", cluster.replica(id)))
 }
 
 fn hashes(prompts: &[&[u32]]) -> BTreeSet<u64> {
@@ -222,6 +230,34 @@ async fn a_restarted_sidecar_continues_with_the_blocks_that_it_saved() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_sidecar_continues_with_the_blocks_that_it_saved_under_its_earlier_id() {
+    let sockets = reserve_socket_addrs();
+    let sockets = [sockets[0].as_str(), sockets[1].as_str()];
+    let url = serve_http(sockets, true);
+    let dir = tempfile::tempdir().unwrap();
+    let (cluster, server) = Cluster::start().await;
+    let mut engine = publish_events(sockets).await;
+    let prompt: Vec<u32> = (0..12).collect();
+    engine.store(None, &[1, 2], &prompt[..8]).await;
+    engine.store(Some(2), &[3], &prompt[8..]).await;
+    let sidecar = Sidecar::start_with(&url, server, Some(dir.path()));
+    wait_for("the first sidecar", &cluster, |replica| replica.hashes == hashes(&[&prompt])).await;
+    sidecar.stop().await;
+
+    engine.keep_only_last();
+    let settings = EngineSettings {
+        replica_id: "renamed".into(),
+        earlier_replica_id: Some("engine".into()),
+        tenant: "acme".into(),
+        state_dir: Some(dir.path().to_owned()),
+        ..EngineSettings::new(EngineApi::new(&url, None).unwrap())
+    };
+    let sidecar = Sidecar::run(settings, server);
+    wait_for_replica("renamed", "the saved blocks", &cluster, |replica| replica.hashes == hashes(&[&prompt])).await;
+    sidecar.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_late_sidecar_asks_the_nodes_for_unknown_parents() {
     let sockets = reserve_socket_addrs();
     let sockets = [sockets[0].as_str(), sockets[1].as_str()];
@@ -240,7 +276,7 @@ async fn the_credentials_are_read_again_after_each_refusal() {
     let (cluster, server) = Cluster::start().await;
     let files = TestFiles::new();
     let token_file = files.write("token", "first");
-    let flags = ["sidecar", "--server", &server.to_string(), "--token-file", &token_file, "--timeout-ms", "60000"];
+    let flags = ["sidecar", "--server", &server.to_string(), "--token-file", &token_file, "--timeout", "1m"];
     let remote = prefixd_sidecar::RemoteCluster::new(Command::parse_from(flags).target).unwrap();
     let registration = RegisterRequest { replica: Some(Default::default()), ..Default::default() };
     for token in ["second", "third"] {

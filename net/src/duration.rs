@@ -59,21 +59,13 @@ pub fn describe_range(range: &RangeInclusive<Duration>) -> String {
     format!("a duration from {min} to {max} with a unit (us, ms, s, m, h, d), such as 30s or 1h30m")
 }
 
-/// Returns the parser of a command's flag, which accepts the durations of `range`. A number without a unit counts
-/// `default_unit`.
-pub fn flag(
-    range: RangeInclusive<Duration>,
-    default_unit: Duration,
-) -> impl Fn(&str) -> Result<Duration, String> + Clone {
-    move |given| match parse_with_default_unit(given, default_unit) {
+/// Returns the parser of a command's flag, which accepts the durations of `range`. A number without a unit is in
+/// seconds.
+pub fn flag_in_seconds(range: RangeInclusive<Duration>) -> impl Fn(&str) -> Result<Duration, String> + Clone {
+    move |given| match parse_with_default_unit(given, Duration::from_secs(1)) {
         Some(duration) if range.contains(&duration) => Ok(duration),
         _ => Err(format!("expected {}", describe_range(&range))),
     }
-}
-
-/// Like [`flag`], with seconds as the default unit.
-pub fn flag_in_seconds(range: RangeInclusive<Duration>) -> impl Fn(&str) -> Result<Duration, String> + Clone {
-    flag(range, Duration::from_secs(1))
 }
 
 #[cfg(test)]

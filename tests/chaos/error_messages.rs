@@ -30,18 +30,18 @@ async fn errors_without_a_leader_say_so() {
         assert!(!error.contains("connect error") && !error.contains("does not lead"), "{args:?}: {error}");
     }
     let server = format!("{}:9090", cluster.nodes[survivor].host);
-    let report = async |timeout_ms: &str| {
-        let args = ["report", "--server", &server, "--replica", "r", "--blocks", "0a", "--timeout-ms", timeout_ms];
+    let report = async |timeout: &str| {
+        let args = ["report", "--server", &server, "--replica", "r", "--blocks", "0a", "--timeout", timeout];
         let output = prefixd(&args).await;
         output.assert_refused(&["waits for a quorum"]);
         output.stderr
     };
     // A node without a quorum refuses at once, so only a frozen one lets the deadline pass.
     cluster.nodes[survivor].signal(Signal::STOP);
-    let timed_out = report("300").await;
+    let timed_out = report("300ms").await;
     cluster.nodes[survivor].signal(Signal::CONT);
     assert!(timed_out.contains(&format!("{server} did not answer before the deadline of the call")), "{timed_out}");
-    let unavailable = report("8000").await;
+    let unavailable = report("8s").await;
     assert!(unavailable.contains(&format!("{server} answered Unavailable: ")), "{unavailable}");
     assert!(!unavailable.contains("Cancelled"), "{unavailable}");
     let logs: String = cluster.nodes.iter().map(|node| node.log()).collect();

@@ -72,8 +72,7 @@ fn every_duration_accepts_a_unit() {
         "ctl status --timeout 5s",
         "ctl status --timeout 5",
         "lookup --timeout 1m --ttft-ms 0.1s",
-        "report --timeout-ms 2s",
-        "report --timeout-ms 2000",
+        "report --timeout 2000ms",
         "bench lookup --duration 1m --warmup 500ms",
         "dev --stop-timeout 1m",
     ];

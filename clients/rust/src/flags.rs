@@ -57,9 +57,6 @@ pub struct Target {
     /// Timeout of a call including all retries; a number without a unit is in seconds [default: 2s for reads, 15s for writes]
     #[arg(long, value_name = "DURATION", value_parser = duration::flag_in_seconds(TIMEOUTS))]
     timeout: Option<Duration>,
-    /// The same as --timeout, but a number without a unit is in milliseconds
-    #[arg(long, value_name = "MS", value_parser = duration::flag(TIMEOUTS, Duration::from_millis(1)), conflicts_with = "timeout")]
-    timeout_ms: Option<Duration>,
     /// Enable TLS and trust this CA (PEM file)
     #[arg(long, value_name = "FILE", env = "PREFIXD_CLIENT_TLS_CA")]
     tls_ca: Option<PathBuf>,
@@ -89,12 +86,8 @@ impl Target {
     /// Sets the timeout of calls if the user has given none.
     #[must_use]
     pub fn with_default_timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = self.given_timeout().or(Some(timeout));
+        self.timeout = self.timeout.or(Some(timeout));
         self
-    }
-
-    fn given_timeout(&self) -> Option<Duration> {
-        self.timeout.or(self.timeout_ms)
     }
 
     /// Creates a client with these flags.
@@ -113,7 +106,7 @@ impl Target {
         let default = [DEFAULT_ADDRESS.to_owned()];
         let addresses = self.servers.given().unwrap_or(&default);
         let mut config = ClientConfig::new(addresses.iter().map(|address| address.trim()));
-        if let Some(timeout) = self.given_timeout() {
+        if let Some(timeout) = self.timeout {
             config.read_deadline = timeout;
             config.write_deadline = timeout;
         }

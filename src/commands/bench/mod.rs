@@ -101,7 +101,7 @@ struct Common {
     #[command(flatten)]
     target: Target,
     /// Duration of the measurement
-    #[arg(long, alias = "seconds", default_value = "10s", value_parser = flag_in_seconds(Duration::from_secs(1)..=Duration::from_hours(24)))]
+    #[arg(long, default_value = "10s", value_parser = flag_in_seconds(Duration::from_secs(1)..=Duration::from_hours(24)))]
     duration: Duration,
     /// Warm-up time before the measurement
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = flag_in_seconds(Duration::ZERO..=Duration::from_hours(1)))]

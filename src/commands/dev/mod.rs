@@ -68,7 +68,7 @@ pub struct Args {
     #[arg(long, value_name = "DIR", default_value = "./prefixd-dev")]
     data_dir: PathBuf,
     /// Time to wait for a node's graceful shutdown before killing the node
-    #[arg(long, alias = "stop-timeout-secs", value_name = "DURATION", default_value = "15s", value_parser = flag_in_seconds(Duration::ZERO..=Duration::from_hours(1)))]
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = flag_in_seconds(Duration::ZERO..=Duration::from_hours(1)))]
     stop_timeout: Duration,
     /// Flags to pass to `prefixd serve` on every node
     #[arg(last = true, value_name = "SERVE FLAGS")]

@@ -1,7 +1,10 @@
 //! Runs the calls that `tests/clients` writes to the standard input, one JSON object in each line, and writes the answers.
 
+use prefixd_api::gateway::ChooseRequest;
 use prefixd_api::inferencecache as pb;
-use prefixd_client::{BlockOptions, Client, ClientConfig, ClientStream, EngineReporter, HashChain, PromptOptions};
+use prefixd_client::{
+    BlockOptions, ChosenRequest, Client, ClientConfig, ClientStream, EngineReporter, HashChain, PromptOptions,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,6 +38,11 @@ enum Operation {
     State,
     StartEvents { listing: Option<bool> },
     Events { count: usize },
+    Choose { path: String, body: String, engines: Vec<String> },
+    FirstToken,
+    Retry { status: u16 },
+    Complete,
+    Cancel,
 }
 
 struct Driver {
@@ -42,6 +50,8 @@ struct Driver {
     client: Client,
     reporters: BTreeMap<String, EngineReporter>,
     events: Option<ClientStream<pb::StreamEventsRequest>>,
+    /// Open requests. Operations apply to the last one.
+    requests: Vec<ChosenRequest>,
 }
 
 #[tokio::main]
@@ -49,7 +59,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let mut lines = std::io::stdin().lines();
     let settings: Settings = serde_json::from_str(&lines.next().ok_or("no settings")??)?;
     let client = Client::new(ClientConfig::new(&settings.servers))?;
-    let mut driver = Driver { settings, client, reporters: BTreeMap::new(), events: None };
+    let mut driver = Driver { settings, client, reporters: BTreeMap::new(), events: None, requests: Vec::new() };
     let mut answer = json!({"ok": true});
     loop {
         println!("{answer}");
@@ -116,7 +126,35 @@ impl Driver {
                 }
                 Ok(json!({"events": events}))
             }
+            Operation::Choose { path, body, engines } => {
+                let tenant_id = self.settings.tenant.clone();
+                let body = body.into();
+                let request = ChooseRequest { tenant_id, path, body, allowed_engines: engines, ..Default::default() };
+                self.requests.push(self.client.choose(request).await);
+                Ok(describe(self.request()?))
+            }
+            Operation::FirstToken => {
+                self.request()?.first_token();
+                Ok(json!({"ok": true}))
+            }
+            Operation::Retry { status } => {
+                let request = self.request()?;
+                let has_engine = request.retry((status != 0).then_some(status)).await;
+                Ok(if has_engine { describe(request) } else { json!({"engine": null}) })
+            }
+            Operation::Complete => {
+                self.requests.pop().ok_or("there is no request")?.complete();
+                Ok(json!({"ok": true}))
+            }
+            Operation::Cancel => {
+                self.requests.pop();
+                Ok(json!({"ok": true}))
+            }
         }
+    }
+
+    fn request(&mut self) -> Result<&mut ChosenRequest, &'static str> {
+        self.requests.last_mut().ok_or("there is no request")
     }
 
     fn chain(&self, tokens: &[u32]) -> HashChain {
@@ -195,6 +233,18 @@ fn kind(event: &pb::CacheEvent) -> &'static str {
         pb::CacheEvent { missed_events: true, .. } => "MISSED_EVENTS",
         _ => event.r#type().as_str_name(),
     }
+}
+
+fn describe(request: &ChosenRequest) -> Value {
+    let Some(engine) = request.engine() else { return json!({"engine": null}) };
+    json!({
+        "engine": engine.replica_id,
+        "url": engine.url,
+        "headers": engine.headers,
+        "tokens": [request.prompt_tokens(), request.cached_tokens()],
+        "is_exact": request.is_exact(),
+        "reason": request.reason(),
+    })
 }
 
 fn hex(bytes: &[u8]) -> String {

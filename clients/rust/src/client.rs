@@ -1,12 +1,15 @@
 //! [`Client`], and the retry loop of its calls.
 
+mod choose;
 mod engine_reports;
 mod streams;
 
+pub use choose::ChosenRequest;
 pub use streams::ClientStream;
 
 use crate::attempts::Attempts;
 use crate::error::NodeFailure;
+use crate::fallback::Fallback;
 use crate::health::CallKind;
 use crate::nodes::{Node, NodeSet};
 use crate::{ClientConfig, Error, retry};
@@ -26,6 +29,7 @@ use tonic::{Request, Response, Status};
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<NodeSet>,
+    fallback: Arc<Fallback>,
 }
 
 /// Response of a node.
@@ -50,7 +54,7 @@ impl Client {
     /// # Errors
     /// [`Error::NoEndpoints`], [`Error::BadEndpoint`] and [`Error::NoRuntime`].
     pub fn new(config: ClientConfig) -> Result<Self, Error> {
-        Ok(Self { inner: Arc::new(NodeSet::new(config)?) })
+        Ok(Self { inner: Arc::new(NodeSet::new(config)?), fallback: Arc::default() })
     }
 
     /// Takes over the addresses that another client has resolved, in case the names no longer resolve. Use this

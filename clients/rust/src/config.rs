@@ -13,7 +13,7 @@ pub struct ClientConfig {
     /// True if each address of a name is a node. Otherwise a name is one node, at the first address that accepts a
     /// connection.
     pub expands_names: bool,
-    /// Timeout of a read (`lookup`, `cache_state`, `heartbeat`) with all attempts.
+    /// Timeout of a read (`choose`, `lookup`, `cache_state`, `heartbeat`) with all attempts.
     pub read_deadline: Duration,
     /// Timeout of a write (`report`, `publish`, `register`, `report_changes`) with all attempts.
     pub write_deadline: Duration,

@@ -2,23 +2,26 @@
 //! stale, to the next one, until the deadline of the call.
 
 mod attempts;
+mod body;
 mod chain;
 mod chooser;
 mod client;
 mod config;
 mod dropped_entries;
 mod error;
+mod fallback;
 #[cfg(feature = "flags")]
 pub mod flags;
 mod health;
 mod nodes;
+mod progress;
 mod reporter;
 mod retry;
 mod tls_channel;
 
 pub use chain::HashChain;
 pub use chooser::{EngineChooser, InFlightRequest};
-pub use client::{Client, ClientResponse, ClientStream};
+pub use client::{ChosenRequest, Client, ClientResponse, ClientStream};
 pub use config::ClientConfig;
 pub use dropped_entries::DroppedEntries;
 pub use error::{EndpointError, Error};

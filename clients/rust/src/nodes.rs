@@ -2,8 +2,10 @@
 //! `docs/index/client-failover.md`.
 
 use crate::health::{CallKind, NodeHealth};
+use crate::progress::ProgressQueue;
 use crate::{ClientConfig, EndpointError, Error, tls_channel};
 use prefixd_api::engine::engine_reports_client::EngineReportsClient;
+use prefixd_api::gateway::gateway_client::GatewayClient;
 use prefixd_api::inferencecache::inference_cache_client::InferenceCacheClient;
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -77,6 +79,9 @@ pub(crate) struct Node {
     address: Option<SocketAddr>,
     pub(crate) stub: Stub,
     pub(crate) engine_stub: EngineReportsClient<Channel>,
+    pub(crate) gateway_stub: GatewayClient<Channel>,
+    /// Progress of the requests whose engines this node has chosen.
+    pub(crate) progress: Arc<ProgressQueue>,
 }
 
 impl NodeSet {
@@ -242,6 +247,9 @@ impl Node {
         let engine_stub = EngineReportsClient::new(channel.clone())
             .max_decoding_message_size(config.message_bytes_max)
             .max_encoding_message_size(config.message_bytes_max);
+        let gateway_stub = GatewayClient::new(channel.clone())
+            .max_decoding_message_size(config.message_bytes_max)
+            .max_encoding_message_size(config.message_bytes_max);
         let stub = InferenceCacheClient::new(channel)
             .max_decoding_message_size(config.message_bytes_max)
             .max_encoding_message_size(config.message_bytes_max);
@@ -250,7 +258,7 @@ impl Node {
             Some(address) => format!("{endpoint} ({address})").into(),
             None => Arc::clone(&endpoint),
         };
-        Self { id, endpoint, description, address, stub, engine_stub }
+        Self { id, endpoint, description, address, stub, engine_stub, gateway_stub, progress: Arc::default() }
     }
 }
 

@@ -1,0 +1,82 @@
+use super::*;
+
+fn request(model: &str, messages: &str) -> ChooseRequest {
+    ChooseRequest { body: format!(r#"{{"messages":[{messages}],"model":"{model}"}}"#).into(), ..Default::default() }
+}
+
+/// Records that a model has the engines e0 to e3.
+fn learn(fallback: &Fallback, model: &str, now: Instant) {
+    let engine = |i| Engine { replica_id: format!("e{i}"), url: format!("http://host:{i}"), ..Default::default() };
+    let engines = (0..4).map(engine).collect();
+    let mut response = ChooseResponse { engines_version: 7, engines, ..Default::default() };
+    fallback.record_answer(&ModelKey::new(&request(model, "")), &mut response, now);
+}
+
+fn choose(fallback: &Fallback, request: &ChooseRequest, failed: &[String]) -> Option<String> {
+    fallback.choose(&ModelKey::new(request), request, failed).map(|(engine, _)| engine.url)
+}
+
+#[test]
+fn engines_are_named_by_id_url_or_address() {
+    let fallback = Fallback::default();
+    learn(&fallback, "a", Instant::now());
+    let mut request = request("a", "");
+    request.excluded_engines = vec!["e0".into(), "http://host:1/v1".into(), "host:2".into()];
+    assert_eq!(choose(&fallback, &request, &["e3".into()]).unwrap(), "http://host:3");
+    request.allowed_engines = vec!["host:0".into()];
+    assert_eq!(choose(&fallback, &request, &[]), None);
+    request.allowed_engines = vec!["other:80".into()];
+    assert_eq!(choose(&fallback, &request, &[]).unwrap(), "http://other:80");
+}
+
+#[test]
+fn a_conversation_stays_with_its_engine_until_that_is_busy() {
+    let fallback = Fallback::default();
+    learn(&fallback, "a", Instant::now());
+    let mut used = HashSet::new();
+    for number in 0..40 {
+        let first = format!(r#"{{"role":"system","content":"s"}},{{"role":"user","content":"{number}"}}"#);
+        let engine = choose(&fallback, &request("a", &first), &[]);
+        assert_eq!(choose(&fallback, &request("a", &format!(r#"{first},{{"role":"user"}}"#)), &[]), engine);
+        used.insert(engine);
+    }
+    assert_eq!(used.len(), 4);
+
+    let same = request("a", r#"{"role":"user"}"#);
+    let open: Vec<_> = (0..12).map(|_| fallback.choose(&ModelKey::new(&same), &same, &[]).unwrap()).collect();
+    assert_eq!(open.iter().map(|(engine, _)| &engine.url).collect::<HashSet<_>>().len(), 4);
+}
+
+#[test]
+fn the_least_recently_used_model_is_forgotten() {
+    let fallback = Fallback::default();
+    let start = Instant::now();
+    for number in 0..=MAX_MODELS {
+        learn(&fallback, &number.to_string(), start + Duration::from_secs(number as u64));
+    }
+    assert_eq!(choose(&fallback, &request("0", ""), &[]), None);
+    assert!(choose(&fallback, &request("1", ""), &[]).is_some());
+}
+
+#[test]
+fn a_failure_expires_and_concerns_one_tenant() {
+    let fallback = Fallback::default();
+    let start = Instant::now();
+    fallback.record_engine_failure("a", "e0", start);
+    assert_eq!(fallback.failed_engines("a", start + FAILURE_MEMORY / 2), ["e0"]);
+    assert!(fallback.failed_engines("b", start).is_empty());
+    assert!(fallback.failed_engines("a", start + FAILURE_MEMORY).is_empty());
+}
+
+#[test]
+fn one_request_at_a_time_waits_for_the_nodes_during_an_outage() {
+    let fallback = Fallback::default();
+    let (start, timeout) = (Instant::now(), Duration::from_secs(2));
+    assert!(fallback.record_error(Code::Unavailable, true, start));
+    assert!(!fallback.record_error(Code::Unavailable, true, start));
+    assert!(fallback.skips_nodes(start, timeout));
+    assert!(!fallback.skips_nodes(start + OUTAGE_PAUSE, timeout));
+    assert!(fallback.skips_nodes(start + OUTAGE_PAUSE, timeout));
+    learn(&fallback, "a", start);
+    assert!(!fallback.skips_nodes(start + OUTAGE_PAUSE, timeout));
+}

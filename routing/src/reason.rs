@@ -36,11 +36,11 @@ pub enum Reason {
     UnknownModel,
     /// The gateway names a pool that doesn't exist.
     UnknownPool,
-    /// The gateway's subset has no member of the pool.
+    /// The gateway allows no member of the pool, or excludes all.
     NoneAllowed,
     /// No engine of the model passes its health check.
     NoHealthyEngine,
-    /// The node has no contact with a leader, and so may not know the registered engines.
+    /// The node has no contact with a leader, and so doesn't know the caches. The load decided.
     StaleIndex,
     /// The node has just started, and may not know the registered engines yet.
     Starting,

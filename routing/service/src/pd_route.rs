@@ -30,11 +30,11 @@ pub(crate) fn choose(router: &Router, request: &LookupPdRouteRequest) -> LookupP
         decode_replica_id: decode.id.as_ref().into(),
         transport_hint: transport(prefill).into(),
         reason_code: reason_code.into(),
-        prefill_address: prefill.engine.address.to_string(),
+        prefill_address: prefill.endpoint().unwrap_or_default(),
         prefill_data_parallel_rank: prefill.rank.unwrap_or(0),
         prefill_bootstrap_port: prefill.bootstrap_port,
         prefill_matched_tokens: route.cached_tokens,
-        decode_address: decode.engine.address.to_string(),
+        decode_address: decode.endpoint().unwrap_or_default(),
         decode_data_parallel_rank: decode.rank.unwrap_or(0),
         headers,
     }

@@ -101,6 +101,8 @@ fn router_config(host: &Host<'_>, settings: &RouterSettings, pods: &Pods) -> any
             default_tenant: settings.default_tenant.as_str().into(),
             pools: settings.engines.clone(),
             pods: Arc::clone(&pods.found),
+            may_contact_engines: true,
+            block_tokens: host.config.rank().block_size,
             networks: settings.engine_networks.clone(),
             own_ports: host.own_ports.clone(),
             separates_tenants: host.config.settings.tenant_token_file.is_some(),

@@ -52,7 +52,7 @@ impl Fleet {
         let overrides = index.view.engine_overrides();
         let pools = tenant.fresh_pools();
         let mut members = BTreeMap::new();
-        for replica in &pools.known {
+        for replica in pools.known.iter().filter(|replica| replica.url.is_some()) {
             let member = members.entry(Arc::clone(&replica.engine.id)).or_insert_with(|| Member {
                 engine: Arc::clone(&replica.engine),
                 replicas: BTreeMap::new(),
@@ -194,7 +194,7 @@ impl Fleet {
         let sidecar = member.sidecar.as_ref().filter(|_| !engine.is_listed());
         let mut report = EngineDescription {
             id: Some(engine.id.to_string()),
-            name: sidecar.map_or_else(|| engine.url.to_string(), ToString::to_string),
+            name: sidecar.map_or_else(|| engine.given_name(), ToString::to_string),
             pools: member.pools.iter().cloned().collect(),
             role: member.replicas.values().next().map(|replica| replica.role.as_str().to_owned()),
             source: Some(self.source(member).to_owned()),

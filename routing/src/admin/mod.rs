@@ -278,8 +278,8 @@ impl EngineAdmin {
         let url = listed_url(given).map_err(AdminError::Invalid)?;
         self.check_url(&url, caller).await?;
         let name = url.to_string();
-        if let Some(other) = engines.iter().find(|engine| engine.is_listed() && engine.url.to_string() != name) {
-            return Err(AdminError::Invalid(format!("{name} is the engine {}: use that URL", other.url)));
+        if let Some(other) = engines.iter().find(|engine| engine.is_listed() && engine.given_name() != name) {
+            return Err(AdminError::Invalid(format!("{name} is the engine {}: use that URL", other.given_name())));
         }
         let mut outcome = self.commit(tenant, &name, Change::Add { pool: Some(pool), role }).await?;
         let is_unprobed =

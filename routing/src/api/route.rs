@@ -7,6 +7,8 @@ use crate::api::authorize::{Authorize, Credential};
 use crate::api::http_errors::{body_timeout, error, unauthorized};
 use crate::api::tickets::Tickets;
 use crate::engines::filter::Subset;
+use crate::engines::names::EngineNames;
+use crate::engines::networks::items;
 use crate::router::Router;
 use crate::router::request::{Frontend, NO_ENGINES, RouteRequest};
 use crate::router::route::{Route, reason_of};
@@ -87,6 +89,8 @@ async fn route(
     connection.authorize();
     api.tickets.expire();
     let subset = header("x-prefixd-endpoints").map(|list| Subset::new([list], false));
+    let excluded_lists = headers.get_all("x-prefixd-exclude").iter().filter_map(|value| value.to_str().ok());
+    let excluded: Vec<String> = excluded_lists.flat_map(items).map(str::to_owned).collect();
     let parameters = || query.iter().flat_map(|query| query.split('&'));
     let request = RouteRequest {
         frontend: Frontend::RouteApi,
@@ -95,6 +99,7 @@ async fn route(
         pool: parameters().find_map(|pair| pair.strip_prefix("pool=")),
         subset: subset.as_ref(),
         excluded: &NO_ENGINES,
+        names: &EngineNames { excluded: &excluded, allowed: &[] },
         path: header("x-prefixd-path").unwrap_or_default(),
         body: &body,
         body_bytes: header(CONTENT_LENGTH.as_str()).and_then(|length| length.parse().ok()).unwrap_or(0),
@@ -155,8 +160,8 @@ fn answer(route: &Result<Route, Reason>, ticket: Option<String>) -> Answer<'_> {
     let reason = reason_of(route);
     let route = route.as_ref().ok();
     Answer {
-        endpoint: route.map(|route| route.replica.engine.address.to_string()),
-        url: route.map(|route| route.replica.url.to_string()),
+        endpoint: route.and_then(|route| route.replica.endpoint()),
+        url: route.and_then(|route| route.replica.url.as_ref()).map(ToString::to_string),
         replica: route.map(|route| &*route.replica.id),
         reason: reason.as_str(),
         prompt_tokens: route.map_or(0, |route| route.prompt_tokens),

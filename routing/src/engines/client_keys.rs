@@ -117,7 +117,7 @@ impl ClientKeys {
         }
         let mut answers = FuturesUnordered::new();
         for engine in environment::with_rng(|rng| healthy_engines(pools, key.model).sample(rng, ASKED_ENGINES)) {
-            answers.push(Probe { client, url: &engine.url, authorization: key.authorization }.models());
+            answers.extend(engine.probe_with(client, key.authorization).map(Probe::models));
         }
         while let Some(models) = answers.next().await {
             if models.is_ok() {

@@ -32,6 +32,10 @@ pub struct EngineConfig {
     pub pools: DefinedPools,
     /// The pods in these pools.
     pub pods: Arc<FoundPods>,
+    /// False if the node neither connects to engines nor resolves their names. It then has no pools of the operator.
+    pub may_contact_engines: bool,
+    /// Block size of the replicas that haven't registered; `None` to infer it from their entries.
+    pub block_tokens: Option<u32>,
     /// Networks in which registered engines may be.
     pub networks: Networks,
     /// The ports of this node, which no registration may name.
@@ -95,6 +99,11 @@ impl DefinedPools {
     pub(crate) fn name<'a>(&'a self, named: Option<&'a str>) -> &'a str {
         let only = || self.0.keys().next().filter(|name| self.0.len() == 1 && self.has_pods(name));
         named.or_else(|| only().map(String::as_str)).unwrap_or(DEFAULT_POOL)
+    }
+
+    /// True if a request that may name a pool uses the default pool, and the settings don't define its members.
+    pub(crate) fn is_open(&self, named: Option<&str>) -> bool {
+        self.name(named) == DEFAULT_POOL && !self.contains(DEFAULT_POOL)
     }
 
     /// One finding for each host that can't be resolved now.

@@ -3,6 +3,7 @@
 pub(super) mod features;
 mod polling;
 mod tiers;
+mod uncontacted;
 
 use crate::engines::backoff::Backoff;
 use crate::engines::discovery::Discovered;
@@ -23,6 +24,7 @@ use prefixd_net::http_client::HttpClient;
 use prefixd_routing_protocols::live;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -51,10 +53,13 @@ type TokenizerBackoff = Backoff<10>;
 pub struct Engine {
     /// Identifies the engine on all nodes: its address, preceded by its URL if other engines are at the same address.
     pub id: Arc<str>,
-    /// IP address and port.
-    pub address: SocketAddr,
-    /// URL for requests. They go to `address`, even if the host resolves to another one later.
-    pub(crate) url: BaseUrl,
+    /// IP address and port; `None` if the engine has no URL, or has a host name that the node doesn't resolve.
+    pub address: Option<SocketAddr>,
+    /// URL for the node's requests; `None` if the node may not contact the engine. They go to `address`, even if the
+    /// host resolves to another one later.
+    pub(crate) url: Option<BaseUrl>,
+    /// URL of an engine that the node may not contact.
+    gateway_url: Option<BaseUrl>,
     /// True if a stream has had a token since the last review. Setting it takes no lock.
     has_streamed: AtomicBool,
     /// True if its metrics show a tier for pulls. Reading it takes no lock.
@@ -84,6 +89,8 @@ struct State {
     outcomes: Outcomes,
     load: Load,
     reading: Option<LoadReading>,
+    /// The ranks according to heartbeats, if the node reads no metrics.
+    stated_ranks: Range<u32>,
     rank_numbers: RankNumbers,
     /// True if a real request has succeeded since `rank_numbers` was set.
     are_rank_numbers_confirmed: bool,
@@ -128,6 +135,8 @@ pub(crate) struct EngineView {
     pub(crate) silence: Silence,
     /// See [`Health::is_overdue`].
     is_overdue: bool,
+    /// See [`Health::keeps_failing`].
+    pub(super) keeps_failing: bool,
     pub(crate) service: Service,
     /// When the process was last found dead or stuck.
     pub(super) down_at: Option<Instant>,
@@ -162,10 +171,15 @@ pub(crate) enum Serves {
 impl Engine {
     /// Creates an engine that hasn't been probed.
     pub(crate) fn new(address: SocketAddr, url: &BaseUrl) -> Self {
+        Self { address: Some(address), url: Some(url.at(address)), ..Self::with_id(address.to_string().into()) }
+    }
+
+    fn with_id(id: Arc<str>) -> Self {
         Self {
-            id: address.to_string().into(),
-            address,
-            url: url.at(address),
+            id,
+            address: None,
+            url: None,
+            gateway_url: None,
             has_streamed: AtomicBool::new(false),
             has_peer_tier: AtomicBool::new(false),
             created_at: Instant::now(),
@@ -217,19 +231,38 @@ impl Engine {
 
     /// True if the engine is reachable only by URL, because the URL has a path or the address is shared.
     pub(crate) fn is_behind_ingress(&self) -> bool {
-        !self.url.path().is_empty() || self.id.contains('@')
+        self.url.as_ref().is_some_and(|url| !url.path().is_empty()) || self.id.contains('@')
     }
 
-    /// URL for callers that resolve hosts themselves.
-    pub(crate) fn public_url(&self) -> BaseUrl {
-        if self.url.is_https() || self.is_behind_ingress() { self.url.clone() } else { self.address.into() }
+    /// URL for callers that resolve hosts themselves; `None` if the engine has no address.
+    pub(crate) fn public_url(&self) -> Option<BaseUrl> {
+        match &self.url {
+            Some(url) if url.is_https() || self.is_behind_ingress() => Some(url.clone()),
+            Some(_) => self.address.map(BaseUrl::from),
+            None => self.gateway_url.clone(),
+        }
+    }
+
+    /// The URL as the operator or a sidecar gave it, or else the id.
+    pub(crate) fn given_name(&self) -> String {
+        self.url.as_ref().or(self.gateway_url.as_ref()).map_or_else(|| self.id.to_string(), BaseUrl::to_string)
+    }
+
+    /// Prepares a call of the engine; `None` if the node may not contact it.
+    pub(crate) fn probe_with<'a>(
+        &'a self,
+        client: &'a HttpClient,
+        authorization: Option<&'a str>,
+    ) -> Option<Probe<'a>> {
+        Some(Probe { client, url: self.url.as_ref()?, authorization })
     }
 
     /// The replica id under which a node registers the engine: its URL, and its pod if it has one.
     pub(crate) fn name(&self) -> String {
-        match &self.pod {
-            Some(pod) => format!("{}#{pod}", self.public_url()),
-            None => self.public_url().to_string(),
+        match (self.public_url(), &self.pod) {
+            (Some(url), Some(pod)) => format!("{url}#{pod}"),
+            (Some(url), None) => url.to_string(),
+            (None, _) => self.id.to_string(),
         }
     }
 
@@ -243,6 +276,7 @@ impl Engine {
         EngineView {
             condition,
             silence: state.health.silence(now),
+            keeps_failing: state.health.keeps_failing(),
             is_overdue: state.health.is_overdue(now),
             failures: state.outcomes.failures(self.age_us(now)),
             service: state.service,
@@ -254,7 +288,7 @@ impl Engine {
     /// Records that the engine has computed the prompt of a request.
     pub(crate) fn record_success(&self, now: Instant) {
         self.update(|state| {
-            state.health.record_progress(now);
+            state.health.record_success(now);
             state.outcomes.record_success(self.age_us(now));
             state.are_rank_numbers_confirmed = matches!(state.rank_numbers, RankNumbers::Local | RankNumbers::Global);
         });
@@ -304,6 +338,10 @@ impl Engine {
         if self.has_streamed.swap(false, Ordering::Relaxed) {
             self.update(|state| state.health.record_progress(now));
         }
+        if !self.may_be_contacted() {
+            self.update(|state| state.health.expire_ejection(now));
+            return;
+        }
         let needs_review = self.health().needs_review(now);
         if needs_review {
             let tokens = prefill_tokens();
@@ -316,9 +354,10 @@ impl Engine {
         u64::try_from(now.saturating_duration_since(self.created_at).as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Numbers of the data-parallel ranks in the engine's metrics; empty if they aren't known.
+    /// Numbers of the data-parallel ranks in the engine's metrics or heartbeats; empty if they aren't known.
     pub(crate) fn ranks(&self) -> Vec<u32> {
-        self.state.lock().load.ranks()
+        let state = self.state.lock();
+        if self.may_be_contacted() { state.load.ranks() } else { state.stated_ranks.clone().collect() }
     }
 
     /// The load of a rank, or of the only one, according to the engine's metrics.
@@ -344,7 +383,8 @@ impl Engine {
     /// The number by which a request names a rank; `None` while that isn't known, so that the engine chooses.
     pub(crate) fn rank_in_request(&self, rank: u32) -> Option<u32> {
         let state = self.state.lock();
-        match (state.load.first_of_several_ranks(), state.rank_numbers) {
+        let first_stated = (state.stated_ranks.len() > 1).then_some(state.stated_ranks.start);
+        match (state.load.first_of_several_ranks().or(first_stated), state.rank_numbers) {
             (None, _) if state.health.condition() == Condition::Unknown => None,
             (None | Some(0), _) | (_, RankNumbers::Global) => Some(rank),
             (Some(first), RankNumbers::Local) => rank.checked_sub(first),
@@ -379,12 +419,17 @@ impl Engine {
     /// True if the engine has had its first health check, or gets none.
     pub(super) fn is_probed(&self) -> bool {
         let state = self.state.lock();
-        state.probed_at.is_some() || state.service == Service::Removed
+        state.probed_at.is_some() || state.service == Service::Removed || !self.may_be_contacted()
     }
 
     /// The engine's health, as seen by this node.
     pub fn condition(&self) -> Condition {
         self.state.lock().health.condition()
+    }
+
+    /// True if the node's last attempt to connect has failed.
+    pub(super) fn is_unreachable(&self) -> bool {
+        matches!(self.condition(), Condition::NeverReached | Condition::Unreachable)
     }
 
     /// Evidence about the engine's health.
@@ -421,6 +466,9 @@ impl Engine {
         self.update(|state| {
             if state.health.condition() != condition {
                 state.health.record_peer_fault(condition, Instant::now());
+                if !self.may_be_contacted() && condition == Condition::Ejected {
+                    state.health.eject_unverified(Instant::now());
+                }
                 state.shared_condition = state.health.condition();
                 state.probed_at = None;
             }
@@ -519,7 +567,8 @@ impl Engine {
     async fn rotate_key(&self, client: &HttpClient) {
         let Some(next) = self.state.lock().next_key.clone() else { return };
         let previous = self.key();
-        let probe = |authorization| Probe { client, url: &self.url, authorization };
+        let Some(url) = &self.url else { return };
+        let probe = |authorization| Probe { client, url, authorization };
         let is_due = match probe(Some(&next)).models().await {
             Ok(_) => true,
             Err(NoModels::NeedsKey) => matches!(probe(previous.as_deref()).models().await, Err(NoModels::NeedsKey)),
@@ -538,7 +587,8 @@ impl Engine {
     pub(crate) async fn read_models(&self, client: &HttpClient, client_key: Option<&str>) {
         self.rotate_key(client).await;
         let own_key = self.key();
-        let probe = |authorization| Probe { client, url: &self.url, authorization };
+        let Some(url) = &self.url else { return };
+        let probe = |authorization| Probe { client, url, authorization };
         let mut models = probe(own_key.as_deref()).models().await;
         let needs_key = matches!(models, Err(NoModels::NeedsKey));
         if needs_key && own_key.is_none() && client_key.is_some() {
@@ -600,7 +650,8 @@ impl Engine {
     /// Reads the health page now, to find out whether the engine has survived a request.
     pub(crate) async fn check_survival(&self, client: &HttpClient) {
         let key = self.key();
-        if !(Probe { client, url: &self.url, authorization: key.as_deref() }).is_alive(self.kind()).await {
+        let Some(probe) = self.probe_with(client, key.as_deref()) else { return };
+        if !probe.is_alive(self.kind()).await {
             self.update(|state| state.health.record_down(Instant::now()));
         }
     }
@@ -616,7 +667,7 @@ impl Engine {
         // An adapter or a wrong name would let a client make the canary fail.
         let requested = caller.model.as_deref().filter(|name| self.serves(name).is_none_or(|how| how == Serves::Model));
         let model = requested.map(str::to_owned).or_else(|| self.base_model());
-        let probe = Probe { client, url: &self.url, authorization: key.as_deref().or(caller.authorization.as_deref()) };
+        let Some(probe) = self.probe_with(client, key.as_deref().or(caller.authorization.as_deref())) else { return };
         let result = probe.canary(model.as_deref(), None).await;
         self.update(|state| state.health.record_canary(result, Instant::now()));
     }
@@ -643,7 +694,7 @@ impl Engine {
         let key = self.key();
         let caller = self.health().caller().clone();
         let model = self.base_model().or(caller.model.as_deref().map(str::to_owned));
-        let probe = Probe { client, url: &self.url, authorization: key.as_deref().or(caller.authorization.as_deref()) };
+        let Some(probe) = self.probe_with(client, key.as_deref().or(caller.authorization.as_deref())) else { return };
         let mut accepted = None;
         for (numbers, rank) in [(RankNumbers::Local, 0), (RankNumbers::Global, first_rank)] {
             let result = probe.canary(model.as_deref(), Some(rank)).await;
@@ -670,6 +721,7 @@ impl Engine {
         match after.problem() {
             _ if before == after => {}
             Some(problem) => tracing::warn!(engine = %self.id, condition = after.as_str(), "an engine {problem}"),
+            None if !self.may_be_contacted() => tracing::info!(engine = %self.id, "an engine is no longer ejected"),
             None if before != Condition::Unknown => {
                 tracing::info!(engine = %self.id, "an engine is healthy again")
             }

@@ -4,6 +4,7 @@ use crate::Reason;
 use crate::engines::engine::{EngineView, Serves};
 use crate::engines::failures::Failures;
 use crate::engines::health::Condition;
+use crate::engines::names::NameSet;
 use crate::engines::networks::items;
 use crate::engines::pool::{RegisteredModel, Replica, Reports};
 use crate::engines::service::Service;
@@ -17,7 +18,7 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 /// Replicas that are left.
 pub(crate) type Replicas = Vec<Arc<Replica>>;
 
-/// The endpoints that a gateway allows: `ip` and `ip:port`, separated by commas. Other items match nothing.
+/// The endpoints that a gateway allows: `ip`, `ip:port` and other names of engines, separated by commas.
 #[derive(Debug)]
 pub(crate) struct Subset {
     list: String,
@@ -34,6 +35,8 @@ pub(crate) struct Endpoints {
     pub(crate) addresses: HashSet<SocketAddr>,
     /// Hosts with any port.
     pub(crate) hosts: HashSet<IpAddr>,
+    /// The other items.
+    names: NameSet,
 }
 
 impl Subset {
@@ -54,9 +57,12 @@ impl Subset {
         self.endpoints.get_or_init(|| {
             let mut endpoints = Endpoints::default();
             for item in items(&self.list) {
-                match item.parse() {
-                    Ok(address) => _ = endpoints.addresses.insert(address),
-                    Err(_) => endpoints.hosts.extend(item.parse::<IpAddr>()),
+                if let Ok(address) = item.parse() {
+                    endpoints.addresses.insert(address);
+                } else if let Ok(ip) = item.parse() {
+                    endpoints.hosts.insert(ip);
+                } else {
+                    endpoints.names.insert(item);
                 }
             }
             endpoints
@@ -65,8 +71,9 @@ impl Subset {
 }
 
 impl Endpoints {
-    pub(crate) fn contains(&self, address: SocketAddr) -> bool {
-        self.addresses.contains(&address) || self.hosts.contains(&address.ip())
+    pub(crate) fn contains(&self, replica: &Replica) -> bool {
+        let has_address = |address: SocketAddr| self.addresses.contains(&address) || self.hosts.contains(&address.ip());
+        replica.engine.address.is_some_and(has_address) || self.names.contains(replica)
     }
 }
 
@@ -272,6 +279,10 @@ impl Filters {
 
     fn confidence(self, replica: &Replica, view: &EngineView) -> Confidence {
         let is_vouched_for = self.are_ready || replica.reports == Reports::Current;
+        // An engine that has lost its sidecar and keeps failing has probably gone. Only a success disproves that.
+        if view.keeps_failing && replica.model.is_some() && replica.reports != Reports::Current {
+            return Confidence::NoProgress;
+        }
         match view.condition {
             Condition::Hanging | Condition::Unhealthy | Condition::Asleep | Condition::Paused => Confidence::Broken,
             Condition::Unreachable | Condition::Stopping => Confidence::Unreachable,

@@ -7,6 +7,9 @@
 //!
 //! Suspicion stops new requests within seconds, since a mistake costs little. Running requests are given up only after
 //! a much longer [`Silence`].
+//!
+//! An engine that the node may not contact has neither probes nor canaries. Several failed requests in a row eject it
+//! for a fixed time, after which real requests test it.
 
 #[cfg(test)]
 mod tests;
@@ -32,6 +35,9 @@ const CANARY_BACKOFF: Duration = Duration::from_secs(5);
 const PASSES_TO_RETURN: u32 = 3;
 /// Time after which failing canaries alone no longer keep an engine ejected, so that real requests test it.
 const MAX_EJECTION: Duration = Duration::from_secs(30);
+/// Failed requests in a row that eject an engine which gets no canaries, and the duration of that ejection.
+const MAX_UNVERIFIED_FAILURES: u32 = 3;
+const UNVERIFIED_EJECTION: Duration = Duration::from_secs(10);
 /// Time that a prompt token may take before a prefill has been timed, and at least.
 const UNKNOWN_TIME_PER_TOKEN: Duration = Duration::from_millis(1);
 const MIN_TIME_PER_TOKEN: Duration = Duration::from_micros(200);
@@ -74,7 +80,7 @@ pub enum Condition {
     Paused,
     /// The engine passes probes, but makes no progress on its requests.
     NoProgress,
-    /// It passes probes, but failed a canary.
+    /// It passes probes, but failed a canary. If it gets neither, it failed several requests.
     Ejected,
     /// It finishes its running requests, but has aborted a new request and then failed a canary.
     Stopping,
@@ -176,6 +182,8 @@ pub(crate) struct Health {
     is_stalled: bool,
     has_failed_request: bool,
     has_lost_request: bool,
+    /// Requests that have failed since the last success, if the engine gets no canaries.
+    unverified_failures: u32,
     /// True from an abort without output until canaries have cleared the engine.
     has_aborted: bool,
     /// Canaries that the engine must still pass; 0 unless it is ejected.
@@ -314,6 +322,47 @@ impl Health {
     pub(crate) fn record_failure(&mut self, caller: &Caller) {
         self.caller.clone_from(caller);
         self.has_failed_request = true;
+    }
+
+    /// Like [`Health::record_failure`], for an engine that gets no canaries.
+    pub(super) fn record_unverified_failure(&mut self, now: Instant) {
+        self.unverified_failures = self.unverified_failures.saturating_add(1);
+        if self.keeps_failing() {
+            self.eject_unverified(now);
+        }
+    }
+
+    /// Ejects an engine that gets no canaries.
+    pub(super) fn eject_unverified(&mut self, now: Instant) {
+        self.unverified_failures = MAX_UNVERIFIED_FAILURES;
+        self.missing_passes = 1;
+        self.ejected_at = Some(now);
+    }
+
+    /// Ends the ejection of an engine that gets no canaries, if it has lasted long enough. One more failure renews it.
+    pub(super) fn expire_ejection(&mut self, now: Instant) {
+        if self.ejected_at.is_some_and(|at| now >= at + UNVERIFIED_EJECTION) {
+            self.missing_passes = 0;
+        }
+    }
+
+    /// True if an engine that gets no canaries was ejected, and has answered no request since.
+    pub(super) fn keeps_failing(&self) -> bool {
+        self.unverified_failures >= MAX_UNVERIFIED_FAILURES
+    }
+
+    /// Records that the engine has computed the prompt of a request.
+    pub(super) fn record_success(&mut self, now: Instant) {
+        if self.keeps_failing() {
+            self.missing_passes = 0;
+        }
+        self.unverified_failures = 0;
+        self.record_progress(now);
+    }
+
+    /// When the engine last computed something.
+    pub(super) fn progress_at(&self) -> Option<Instant> {
+        self.progress_at
     }
 
     /// Records a request that the engine aborted before its first token.

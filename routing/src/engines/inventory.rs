@@ -1,24 +1,27 @@
 //! The inventory of a tenant's engines. It merges and deduplicates the operator's pools ([`super::discovery`]), the
-//! registrations in the index, and the endpoint subsets of gateways.
+//! replicas in the index, and the endpoints that gateways name.
 
 use crate::engines::addresses::Addresses;
 use crate::engines::config::{DEFAULT_POOL, DefinedPools, EngineConfig};
 use crate::engines::discovery::{Directories, Discovered, DiscoveredPools};
 use crate::engines::dns::{Hosts, unresolved_finding};
 use crate::engines::engine::Engine;
+use crate::engines::former::SeenRegistrations;
 use crate::engines::large_pool::{LargePool, Memo, PoolKey};
 use crate::engines::load::RankLoad;
 use crate::engines::matches::Scope;
+use crate::engines::names::normalized;
 use crate::engines::overrides;
-use crate::engines::pool::{Loads, Registered, Replica, Reports, incomplete_since_us};
+use crate::engines::pool::{Loads, Registered, Replica, Reports, Standing, incomplete_since_us};
+use crate::engines::producers::UnregisteredReplicas;
 use crate::engines::roles::Roles;
 use crate::engines::service::Service;
 use crate::{Freshness, IndexView};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use prefixd_index::engine::EngineStatus;
+use prefixd_index::engine::{EngineStatus, RegisteredEngine};
 use prefixd_index::{ReportedStats, View, fingerprint};
-use prefixd_net::BaseUrl;
+use prefixd_net::{BaseUrl, is_link_local};
 use prefixd_proto::finding::Finding;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
@@ -30,6 +33,8 @@ use tokio::time::Instant;
 /// remembered.
 const MAX_NAMED_ENDPOINTS: usize = 4_096;
 const NAMED_LIMIT: Duration = Duration::from_secs(60);
+/// Maximum number of ranks of an engine that are taken from a heartbeat.
+const MAX_STATED_RANKS: u32 = 256;
 
 /// The engines of a tenant.
 pub(crate) struct Inventory {
@@ -47,11 +52,18 @@ pub(crate) struct Inventory {
     hosts: Hosts,
     /// By [`Engine::id`].
     engines: Mutex<BTreeMap<Arc<str>, Arc<Engine>>>,
-    named: Mutex<HashMap<SocketAddr, NamedEndpoint>>,
+    /// By [`Engine::id`].
+    named: Mutex<HashMap<Arc<str>, NamedEndpoint>>,
+    seen: Mutex<SeenRegistrations>,
+    unregistered: Arc<UnregisteredReplicas>,
 }
 
-/// The replicas of an endpoint that only gateways have named, and when they last did.
-type NamedEndpoint = (Vec<Arc<Replica>>, Instant);
+/// An endpoint that only gateways have named.
+struct NamedEndpoint {
+    engine: Arc<Engine>,
+    replicas: Vec<Arc<Replica>>,
+    named_at: Instant,
+}
 
 /// A summary of a tenant's registrations. It changes with each registration, because each has a new epoch, and when
 /// an engine becomes active or inactive.
@@ -81,6 +93,9 @@ pub(crate) struct Pools {
     pub(super) registrations_version: RegistrationsVersion,
     /// All registered replicas with an allowed address.
     pub(crate) registered: Vec<Arc<Replica>>,
+    /// Further members of the default pool for gateways that send the request themselves, and that can use a replica id:
+    /// replicas without an address or a registration. The proxy and the endpoint picker never choose them.
+    pub(crate) for_gateways: Vec<Arc<Replica>>,
     /// Members of the operator's pools.
     pub(crate) defined: BTreeMap<String, Vec<Arc<Replica>>>,
     /// The pools of the settings, and the ids of their engines.
@@ -106,6 +121,11 @@ impl Pools {
         self.registered.iter().chain(self.defined.values().flatten())
     }
 
+    /// [`Pools::all`], and [`Pools::for_gateways`].
+    pub(crate) fn all_for_gateways(&self) -> impl Iterator<Item = &Arc<Replica>> {
+        self.all().chain(&self.for_gateways)
+    }
+
     /// The members of all pools, each with the name of its pool.
     pub(crate) fn members(&self) -> impl Iterator<Item = (&str, &Arc<Replica>)> {
         let undefined = if self.defined.contains_key(DEFAULT_POOL) { &[] } else { &self.registered[..] };
@@ -120,9 +140,9 @@ impl Pools {
         pool != DEFAULT_POOL || self.listed_in_default.contains(&member.engine.id)
     }
 
-    /// Number of [`Pools::all`].
+    /// Number of [`Pools::all_for_gateways`].
     pub(crate) fn len(&self) -> usize {
-        self.registered.len() + self.defined.values().map(Vec::len).sum::<usize>()
+        self.registered.len() + self.for_gateways.len() + self.defined.values().map(Vec::len).sum::<usize>()
     }
 
     /// True if the index has the block of an adapter for the replica with a key.
@@ -170,7 +190,13 @@ impl Listed {
 }
 
 impl Inventory {
-    pub(super) fn new(tenant: &str, config: Arc<EngineConfig>, addresses: Arc<Addresses>, started: Instant) -> Self {
+    pub(super) fn new(
+        tenant: &str,
+        config: Arc<EngineConfig>,
+        addresses: Arc<Addresses>,
+        unregistered: Arc<UnregisteredReplicas>,
+        started: Instant,
+    ) -> Self {
         let configured = if *tenant == *config.default_tenant { config.pools.clone() } else { DefinedPools::default() };
         Self {
             tenant: tenant.into(),
@@ -183,6 +209,8 @@ impl Inventory {
             hosts: Hosts::default(),
             engines: Mutex::default(),
             named: Mutex::default(),
+            seen: Mutex::default(),
+            unregistered,
         }
     }
 
@@ -220,34 +248,56 @@ impl Inventory {
 
     /// True if a node can read an engine's events, which takes a URL that stands for this engine alone, without a path.
     pub(super) fn can_subscribe_to(&self, engine: &Engine) -> bool {
-        let has_ambiguous_url = engine.url.is_https() && self.hosts.addresses(&engine.url).len() > 1;
+        let has_ambiguous_url =
+            engine.url.as_ref().is_some_and(|url| url.is_https() && self.hosts.addresses(url).len() > 1);
         engine.is_listed() && !engine.is_behind_ingress() && !has_ambiguous_url
     }
 
     /// Replicas for endpoints that a gateway names and no sidecar has registered.
     pub(crate) fn named_replicas(&self, addresses: impl Iterator<Item = SocketAddr>) -> Vec<Arc<Replica>> {
-        let mut named = self.named.lock();
-        let now = Instant::now();
         let mut all = Vec::new();
-        for address in addresses.filter(|address| self.addresses.check(&self.tenant, *address).is_ok()) {
-            if named.len() >= MAX_NAMED_ENDPOINTS && !named.contains_key(&address) {
-                continue;
+        for address in addresses {
+            if self.config.may_contact_engines && self.addresses.check(&self.tenant, address).is_ok() {
+                self.add_named(&address.to_string(), || self.engine(address, &address.into()), &mut all);
             }
-            let new = || (Replica::unregistered(&self.engine(address, &address.into())), now);
-            let (replicas, named_at) = named.entry(address).or_insert_with(new);
-            *named_at = now;
-            all.extend(replicas.iter().cloned());
         }
         all
+    }
+
+    /// Replicas for URLs that a gateway allows and no sidecar has registered. The node doesn't contact them.
+    pub(crate) fn allowed_replicas(&self, urls: &[BaseUrl]) -> Vec<Arc<Replica>> {
+        let mut all = Vec::new();
+        for url in urls {
+            // Unlike the id of any other engine, this one is a whole URL.
+            let id = url.to_string();
+            self.add_named(&id, || self.uncontacted_engine(id.as_str().into(), Some(url)), &mut all);
+        }
+        all
+    }
+
+    /// Records that a gateway has named the engine with an id, and appends its replicas to `all`.
+    fn add_named(&self, id: &str, engine: impl FnOnce() -> Arc<Engine>, all: &mut Vec<Arc<Replica>>) {
+        let mut named = self.named.lock();
+        let named_at = Instant::now();
+        if !named.contains_key(id) && named.len() < MAX_NAMED_ENDPOINTS {
+            let engine = engine();
+            named.insert(id.into(), NamedEndpoint { replicas: Replica::unregistered(&engine), engine, named_at });
+        }
+        if let Some(endpoint) = named.get_mut(id) {
+            endpoint.named_at = named_at;
+            all.extend(endpoint.replicas.iter().cloned());
+        }
     }
 
     /// Forgets the endpoints that gateways no longer name, and returns the replicas of the others.
     fn refresh_named(&self) -> Vec<Arc<Replica>> {
         let mut named = self.named.lock();
-        named.retain(|_, (_, named_at)| named_at.elapsed() < NAMED_LIMIT);
+        named.retain(|_, endpoint| endpoint.named_at.elapsed() < NAMED_LIMIT);
         let mut all = Vec::new();
-        for (address, (replicas, _)) in named.iter_mut() {
-            *replicas = Replica::unregistered(&self.engine(*address, &(*address).into()));
+        for (id, NamedEndpoint { engine, replicas, .. }) in named.iter_mut() {
+            // A listed engine may have taken its place.
+            *engine = Arc::clone(self.engines.lock().entry(Arc::clone(id)).or_insert_with(|| Arc::clone(engine)));
+            *replicas = Replica::unregistered(engine);
             all.extend(replicas.iter().cloned());
         }
         all
@@ -268,7 +318,7 @@ impl Inventory {
         let overrides: Vec<_> = all_overrides.rows.iter().filter(|row| *row.tenant == *self.tenant).collect();
         let configured = self.configured.load_full();
         let mut listed = Listed::default();
-        if self.tenant == self.config.default_tenant {
+        if self.tenant == self.config.default_tenant && self.config.may_contact_engines {
             let directories = Directories { hosts: &self.hosts, pods: &self.config.pods };
             let mut discovered = directories.configured(&configured);
             directories.add(&overrides, &mut discovered);
@@ -283,28 +333,31 @@ impl Inventory {
             }
             listed = self.listed_engines(&discovered);
         }
-        let mut registered = self.registered_replicas(index);
+        let (mut for_gateways, mut registered): (Vec<_>, Vec<_>) =
+            self.indexed_replicas(index).into_iter().partition(|replica| replica.is_for_gateways_only());
         let mut defined = listed.members(&registered, configured.contains(DEFAULT_POOL));
 
         let mut known = self.refresh_named();
-        known.extend(registered.iter().chain(defined.values().flatten()).cloned());
+        known.extend(registered.iter().chain(&for_gateways).chain(defined.values().flatten()).cloned());
         finishing.retain(|replica| known.iter().all(|other| other.engine.id != replica.engine.id));
         known.extend(finishing);
         overrides::assign_roles(&overrides, &known, &mut listed.roles);
         listed.roles.apply(&mut known);
         overrides::apply(overrides.into_iter(), &known);
-        for replicas in defined.values_mut().chain([&mut registered]) {
+        for replicas in defined.values_mut().chain([&mut registered, &mut for_gateways]) {
             replicas.retain(|replica| replica.engine.service() != Service::Removed);
             listed.roles.apply(replicas);
         }
 
         // An engine can be registered under several names, of which one may be left over.
-        let mut by_key: Vec<_> = registered.iter().map(|one| (Arc::clone(&one.key), Arc::clone(one))).collect();
+        let mut by_key: Vec<_> =
+            registered.iter().chain(&for_gateways).map(|one| (Arc::clone(&one.key), Arc::clone(one))).collect();
         by_key.sort_by_key(|(_, replica)| replica.reports == Reports::Current);
         let by_key = by_key.into_iter().collect();
         Pools {
             registrations_version,
             registered,
+            for_gateways,
             defined,
             configured,
             configured_engines: listed.configured,
@@ -327,6 +380,13 @@ impl Inventory {
     /// address.
     fn registered_engine(&self, address: SocketAddr, url: &BaseUrl) -> Arc<Engine> {
         self.get(&format!("{url}@{address}")).unwrap_or_else(|| self.engine(address, url))
+    }
+
+    /// Returns the engine with an id that the node doesn't contact, creating it if necessary.
+    fn uncontacted_engine(&self, id: Arc<str>, url: Option<&BaseUrl>) -> Arc<Engine> {
+        let mut engines = self.engines.lock();
+        let new = |id: &Arc<str>| Arc::new(Engine::uncontacted(Arc::clone(id), url.cloned()));
+        Arc::clone(engines.entry(id).or_insert_with_key(new))
     }
 
     /// The engines for the results of discovery.
@@ -368,7 +428,7 @@ impl Inventory {
         if let Some(known) = engines.get(&id) {
             let is_current = match pod {
                 Some(_) => known.pod == *pod,
-                None => known.pod.is_some() || known.url == url.at(*address),
+                None => known.pod.is_some() || known.url == Some(url.at(*address)),
             };
             if is_current {
                 return Arc::clone(known);
@@ -379,20 +439,35 @@ impl Inventory {
         engine
     }
 
-    /// The replicas of all registrations with an allowed address.
-    fn registered_replicas(&self, index: &IndexView) -> Vec<Arc<Replica>> {
-        let all = self.registrations(index);
-        let mut reporting: HashMap<SocketAddr, HashSet<String>> = HashMap::new();
-        for one in all.iter().filter(|one| one.reports == Reports::Current) {
-            reporting.entry(one.engine.address).or_default().insert(one.record.registration.id.model.clone());
+    /// The replicas of all usable registrations, of former registrations, and of unregistered producers.
+    fn indexed_replicas(&self, index: &IndexView) -> Vec<Arc<Replica>> {
+        let mut all = self.registrations(index);
+        let former = self.seen.lock().update(&all);
+        for record in former {
+            all.extend(self.find_engine(record, index, Standing::Former, &mut Vec::new()));
         }
+        all.retain(|one| !one.is_of_former_pod());
+        for record in self.unregistered.of_tenant(&index.view, &self.tenant, self.config.block_tokens) {
+            let Some(one) = self.find_engine(record, index, Standing::Unregistered, &mut Vec::new()) else { continue };
+            // Such a producer sends no heartbeats, and its hashes may not be ours.
+            all.push(Registered { reports: Reports::Current, incomplete_since_us: Some(0), ..one });
+        }
+
+        let place =
+            |one: &Registered| one.engine.address.map_or_else(|| one.engine.id.to_string(), |at| at.to_string());
+        let mut reporting: HashMap<String, HashSet<String>> = HashMap::new();
+        for one in all.iter().filter(|one| one.reports == Reports::Current) {
+            reporting.entry(place(one)).or_default().insert(one.record.registration.id.model.clone());
+        }
+        // A silent registration doesn't count if an engine of another model now reports from its address.
+        all.retain(|one| {
+            reporting.get(&place(one)).is_none_or(|models| models.contains(&one.record.registration.id.model))
+        });
+        describe_uncontacted(&all, &index.view);
+
         let mut by_model: BTreeMap<String, Vec<Registered>> = BTreeMap::new();
         for one in all {
-            let model = one.record.registration.id.model.clone();
-            // A silent registration doesn't count if an engine of another model now reports from its address.
-            if reporting.get(&one.engine.address).is_none_or(|models| models.contains(&model)) {
-                by_model.entry(model).or_default().push(one);
-            }
+            by_model.entry(one.record.registration.id.model.clone()).or_default().push(one);
         }
         let mut replicas = Vec::new();
         for (model, registrations) in by_model {
@@ -401,41 +476,84 @@ impl Inventory {
         replicas
     }
 
+    /// The registrations in the index, apart from those with an address that the node may not use.
     fn registrations(&self, index: &IndexView) -> Vec<Registered> {
         let mut refused = Vec::new();
-        let is_index_read_only = index.freshness == Freshness::ReadOnly;
         // A sidecar whose reports are rejected doesn't count as silent.
-        let timeout = if is_index_read_only { Duration::MAX } else { self.config.replica_timeout };
+        let timeout = if index.freshness == Freshness::ReadOnly { Duration::MAX } else { self.config.replica_timeout };
         let mut all = Vec::new();
         index.view.for_each_engine(&self.tenant, |record, state| {
-            let Ok(url) = BaseUrl::parse_without_path(&record.registration.info.address) else { return };
-            let mut allowed = None;
-            for address in self.hosts.addresses(&url) {
-                match self.addresses.check(&self.tenant, address) {
-                    Ok(()) => allowed = allowed.or(Some(address)),
-                    Err(refusal) if state.status == EngineStatus::Active && !record.registration.info.is_from_node => {
-                        refused.push(format!("{url} {refusal}"));
-                    }
-                    Err(_) => {}
-                }
+            let mut refusals = Vec::new();
+            let found = self.find_engine(record.clone(), index, Standing::Registered, &mut refusals);
+            if state.status == EngineStatus::Active && !record.registration.info.is_from_node {
+                refused.append(&mut refusals);
             }
-            let Some(address) = allowed else { return };
+            let Some(found) = found else { return };
             let heartbeat = index.view.heartbeat(&record.registration.id);
             all.push(Registered {
-                record: record.clone(),
                 reports: Reports::of(state, index.now_us, self.started.elapsed(), timeout),
-                is_index_read_only,
                 last_report_us: state.last_report_us,
                 incomplete_since_us: incomplete_since_us(heartbeat, state, index.now_us),
-                entries: index.view.entries_of(&record.registration.id),
-                engine: self.registered_engine(address, &url),
-                url,
+                ..found
             });
         });
         *self.refused.lock() = refused;
         all.retain(|one| !one.is_of_former_pod());
         Registered::ignore_outdated_announcements(&mut all);
         all
+    }
+
+    /// Pairs a registration with its engine, as if it had no reports. Returns `None` if the node would contact the
+    /// engine, but may use none of its addresses. `refusals` receives the reasons.
+    fn find_engine(
+        &self,
+        record: RegisteredEngine,
+        index: &IndexView,
+        standing: Standing,
+        refusals: &mut Vec<String>,
+    ) -> Option<Registered> {
+        let id = &record.registration.id;
+        let address = &record.registration.info.address;
+        let (engine, url) = if self.config.may_contact_engines && !address.is_empty() {
+            let url = BaseUrl::parse_without_path(address).ok()?;
+            let mut allowed = None;
+            for address in self.hosts.addresses(&url) {
+                match self.addresses.check(&self.tenant, address) {
+                    Ok(()) => allowed = allowed.or(Some(address)),
+                    Err(refusal) => refusals.push(format!("{url} {refusal}")),
+                }
+            }
+            (self.registered_engine(allowed?, &url), Some(url))
+        } else {
+            let url = address.parse::<BaseUrl>().ok().filter(|url| !url.ip().is_some_and(is_link_local));
+            let engine_id = url.as_ref().map_or_else(|| format!("replica {}", id.replica), normalized);
+            (self.uncontacted_engine(engine_id.into(), url.as_ref()), url)
+        };
+        Some(Registered {
+            standing,
+            reports: Reports::None,
+            is_index_read_only: index.freshness == Freshness::ReadOnly,
+            last_report_us: 0,
+            incomplete_since_us: None,
+            entries: index.view.entries_of(id),
+            record,
+            engine,
+            url,
+        })
+    }
+}
+
+/// Describes the engines that the node can't ask by their registrations and heartbeats.
+fn describe_uncontacted(all: &[Registered], view: &View) {
+    let mut uncontacted: Vec<_> = all.iter().filter(|one| !one.engine.may_be_contacted()).collect();
+    uncontacted.sort_by_key(|one| &one.engine.id);
+    for of_engine in uncontacted.chunk_by(|a, b| a.engine.id == b.engine.id) {
+        let registrations: Vec<_> = of_engine.iter().map(|one| &one.record.registration).collect();
+        let heartbeats = registrations.iter().filter_map(|registration| view.heartbeat(&registration.id));
+        let ranks = heartbeats.max_by_key(|heartbeat| heartbeat.at_us).map(|heartbeat| {
+            heartbeat.first_rank..heartbeat.first_rank.saturating_add(heartbeat.ranks.min(MAX_STATED_RANKS))
+        });
+        of_engine[0].engine.describe(&registrations, ranks.unwrap_or_default());
     }
 }
 

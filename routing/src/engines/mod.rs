@@ -3,6 +3,8 @@
 //!
 //! The [`registry`] holds this state for each tenant. A background task per tenant (`watch`) resolves host names and
 //! probes the engines, off the request path.
+//!
+//! An engine that the node may not contact has no [`engine::Engine::url`]. Only gateways can be sent there.
 
 pub(crate) mod addresses;
 mod backoff;
@@ -13,17 +15,20 @@ pub(crate) mod dns;
 pub mod engine;
 pub(crate) mod failures;
 pub(crate) mod filter;
+mod former;
 pub mod health;
 pub(crate) mod inventory;
 pub(crate) mod large_pool;
 pub mod load;
 pub(crate) mod matches;
 pub(crate) mod models;
+pub mod names;
 pub mod networks;
 pub(crate) mod overrides;
 pub mod pods;
 pub mod pool;
 pub mod probe;
+mod producers;
 pub(crate) mod pulls;
 pub mod registry;
 mod replacement;

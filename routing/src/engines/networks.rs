@@ -60,7 +60,7 @@ impl Networks {
 }
 
 /// The items of a list that is separated by commas.
-pub(super) fn items(text: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn items(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 

@@ -18,9 +18,9 @@ impl Names {
         let mut all: HashMap<String, Vec<Arc<Engine>>> = HashMap::new();
         for replica in replicas {
             let engine = &replica.engine;
-            let address = BaseUrl::from(engine.address).to_string();
-            for name in [engine.id.to_string(), engine.url.to_string(), engine.name(), address, replica.id.to_string()]
-            {
+            let address = engine.address.map(|address| BaseUrl::from(address).to_string());
+            let names = [engine.id.to_string(), engine.given_name(), engine.name(), replica.id.to_string()];
+            for name in names.into_iter().chain(address) {
                 let engines = all.entry(name).or_default();
                 if !engines.iter().any(|known| Arc::ptr_eq(known, engine)) {
                     engines.push(Arc::clone(engine));

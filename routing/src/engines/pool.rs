@@ -3,8 +3,8 @@
 //! to a list.
 
 use crate::engines::engine::{Engine, EngineView, Serves};
-use crate::engines::health::Condition;
 use crate::engines::load::RankLoad;
+use crate::engines::names::{NameSet, normalized, url_of_name};
 use crate::pick::{LoadReport, Role, capacity_tokens};
 use prefixd_index::delta::Heartbeat;
 use prefixd_index::engine::{EngineState, EngineStatus, RegisteredEngine};
@@ -40,6 +40,16 @@ pub(crate) enum Reports {
     None,
 }
 
+/// Whether a replica of the index has a registration.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    Registered,
+    /// Its registration has expired, but its engine still works.
+    Former,
+    /// Its producer doesn't register.
+    Unregistered,
+}
+
 /// The registered replicas of one model, as the index knows them.
 #[derive(Debug)]
 pub struct RegisteredModel {
@@ -61,8 +71,11 @@ pub struct Replica {
     pub(crate) key: Arc<str>,
     /// The engine.
     pub engine: Arc<Engine>,
-    /// URL for gateways.
-    pub url: BaseUrl,
+    /// URL for gateways; `None` if the replica has no address.
+    pub url: Option<BaseUrl>,
+    /// Its URL, or else an id that is a URL, in the [`normalized`] form.
+    normalized_url: Option<String>,
+    standing: Standing,
     /// Role, according to the operator, or else to its registration or the engine.
     pub role: Role,
     /// Data-parallel rank, if there are several replicas at the address.
@@ -98,6 +111,7 @@ pub struct Replica {
 /// A registration with the engine at its address.
 pub(super) struct Registered {
     pub(super) record: RegisteredEngine,
+    pub(super) standing: Standing,
     pub(super) reports: Reports,
     pub(super) is_index_read_only: bool,
     pub(super) last_report_us: u64,
@@ -105,11 +119,15 @@ pub(super) struct Registered {
     pub(super) incomplete_since_us: Option<u64>,
     /// Its entries in the index.
     pub(super) entries: u64,
-    pub(super) url: BaseUrl,
+    pub(super) url: Option<BaseUrl>,
     pub(super) engine: Arc<Engine>,
 }
 
 impl Registered {
+    fn is_for_gateways_only(&self) -> bool {
+        self.url.is_none() || self.standing != Standing::Registered
+    }
+
     fn is_from_node(&self) -> bool {
         self.record.registration.info.is_from_node
     }
@@ -174,6 +192,29 @@ pub(super) fn incomplete_since_us(heartbeat: Option<Heartbeat>, state: EngineSta
 }
 
 impl Replica {
+    /// True if a name is the replica's id, or the URL or `HOST:PORT` of its engine.
+    pub fn is_named(&self, name: &str) -> bool {
+        NameSet::from_iter([name]).contains(self)
+    }
+
+    /// The names with which a [`NameSet`] is compared.
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        // The id of an engine that the node contacts is its resolved address.
+        let resolved = self.engine.may_be_contacted().then_some(&*self.engine.id);
+        [Some(&*self.id), self.normalized_url.as_deref(), resolved].into_iter().flatten()
+    }
+
+    /// The engine's `HOST:PORT`, with an IP address if that is known; `None` if the replica has no address.
+    pub fn endpoint(&self) -> Option<String> {
+        let by_name = || self.url.as_ref().map(|url| format!("{}:{}", url.host(), url.port()));
+        self.engine.address.map(|address| address.to_string()).or_else(by_name)
+    }
+
+    /// See [`crate::engines::inventory::Pools::for_gateways`].
+    pub(super) fn is_for_gateways_only(&self) -> bool {
+        self.url.is_none() || self.standing != Standing::Registered
+    }
+
     /// True if the replica may have cached a prompt that it received at `sent_us`, although the index doesn't show the
     /// prompt.
     pub(crate) fn may_hold_unreported(&self, sent_us: u64) -> bool {
@@ -206,6 +247,8 @@ impl Replica {
             key: key(&engine, rank),
             slots: engine.load(Some(rank)).and_then(|load| load.slots).unwrap_or(0),
             url: engine.public_url(),
+            normalized_url: engine.url.clone().or_else(|| engine.public_url()).as_ref().map(normalized),
+            standing: Standing::Registered,
             engine,
             role,
             rank: has_ranks.then_some(rank),
@@ -235,7 +278,8 @@ impl Replica {
         all.dedup_by_key(|one| place(one));
         // The reporting engine that registered first decides what a block is.
         let with_blocks = all.iter().filter(|one| one.record.registration.info.block_tokens > 0);
-        let first = with_blocks.min_by_key(|one| (one.reports != Reports::Current, one.record.registered_us));
+        let first = with_blocks
+            .min_by_key(|one| (one.is_for_gateways_only(), one.reports != Reports::Current, one.record.registered_us));
         let Some(first) = first.or(all.first()).map(|one| &one.record.registration) else { return Vec::new() };
         let model = Arc::new(RegisteredModel {
             tenant: first.id.tenant.as_str().into(),
@@ -247,6 +291,7 @@ impl Replica {
             let is_from_node = one.is_from_node();
             let Registered {
                 record,
+                standing,
                 reports,
                 is_index_read_only,
                 last_report_us,
@@ -259,7 +304,10 @@ impl Replica {
             let reports = if is_from_node && reports == Reports::Draining { Reports::None } else { reports };
             let id = record.registration.id.replica;
             let info = record.registration.info;
+            let is_other_scheme = standing == Standing::Unregistered && info.scheme != *model.scheme;
             Self {
+                normalized_url: url.clone().or_else(|| url_of_name(&id)).as_ref().map(normalized),
+                standing,
                 load: loads.get(id.as_str()).map(|(load, _)| *load),
                 gpu_tokens: loads.get(id.as_str()).and_then(|(_, tokens)| *tokens),
                 indexed_tokens: entries.saturating_mul(info.block_tokens.into()),
@@ -280,7 +328,7 @@ impl Replica {
                 model: Some(Arc::clone(&model)),
                 adapters: info.adapters,
                 reports,
-                is_cache_known: reports == Reports::Current && !is_index_read_only,
+                is_cache_known: reports == Reports::Current && !is_index_read_only && !is_other_scheme,
                 incomplete_since_us,
                 is_from_node,
                 last_report_us,
@@ -296,9 +344,12 @@ impl Replica {
         let mut ranks = first.engine.ranks();
         let mut all = registered.to_vec();
         if ranks.len() > 1 {
-            ranks.retain(|rank| registered.iter().all(|replica| replica.rank != Some(*rank)));
+            // Without an address, the ranks of an engine can't be told from those of another.
+            ranks.retain(|rank| first.url.is_some() && registered.iter().all(|replica| replica.rank != Some(*rank)));
             all.extend(ranks.into_iter().map(|rank| Self {
                 url: first.url.clone(),
+                normalized_url: first.normalized_url.clone(),
+                standing: first.standing,
                 role: first.role,
                 bootstrap_port: first.bootstrap_port,
                 kind: first.kind.clone(),
@@ -358,8 +409,7 @@ impl Replica {
 
     /// False if both the sidecar and the engine have gone, as after scaling down.
     pub(crate) fn is_expected_to_work(&self) -> bool {
-        let is_gone = matches!(self.engine.condition(), Condition::NeverReached | Condition::Unreachable);
-        self.reports == Reports::Current || !is_gone
+        self.reports == Reports::Current || !self.engine.is_unreachable()
     }
 
     /// See [`capacity_tokens`]; 0 if the engine hasn't told the size of its cache.

@@ -6,6 +6,7 @@ use crate::engines::config::{DefinedPools, EngineConfig};
 use crate::engines::engine::Engine;
 use crate::engines::inventory::Inventory;
 use crate::engines::pool::Reports;
+use crate::engines::producers::UnregisteredReplicas;
 use crate::engines::replacement::Replacement;
 use crate::engines::tenant::Tenant;
 use crate::engines::watch::watch;
@@ -42,6 +43,7 @@ pub struct PoolRegistry {
     index: ReadIndex,
     config: Arc<EngineConfig>,
     addresses: Arc<Addresses>,
+    unregistered: Arc<UnregisteredReplicas>,
     runtime: Handle,
     metrics: Arc<RouterMetrics>,
     outbox: Outbox,
@@ -61,10 +63,20 @@ impl PoolRegistry {
         let config = Arc::new(config);
         let started = Instant::now();
         let addresses = Arc::new(Addresses::new(Arc::clone(&config), Arc::clone(&index)));
-        if config.separates_tenants {
+        if config.separates_tenants && config.may_contact_engines {
             runtime.spawn(Arc::clone(&addresses).watch());
         }
-        Self { index, config, addresses, runtime, metrics, outbox, started, tenants: Arc::default() }
+        Self {
+            index,
+            config,
+            addresses,
+            unregistered: Arc::default(),
+            runtime,
+            metrics,
+            outbox,
+            started,
+            tenants: Arc::default(),
+        }
     }
 
     /// Settings of the engines.
@@ -107,12 +119,12 @@ impl PoolRegistry {
         self.addresses.check(&self.config.default_tenant, address)
     }
 
-    /// Checks the address in a tenant's registration.
+    /// Checks the address in a tenant's registration, unless the node contacts no engine.
     ///
     /// # Errors
     /// The address has a path, is outside the allowed networks, is a port of this node, or is an engine of another tenant.
     pub fn check_registration(&self, tenant: &str, address: &str) -> Result<(), String> {
-        self.addresses.register(tenant, address)
+        if self.config.may_contact_engines { self.addresses.register(tenant, address) } else { Ok(()) }
     }
 
     /// True if a tenant has registered an engine, whether or not that works.
@@ -172,9 +184,10 @@ impl PoolRegistry {
         for replica in
             pools.defined.values().flatten().filter(|replica| tenant.inventory.can_subscribe_to(&replica.engine))
         {
+            let Some(url) = replica.engine.public_url() else { continue };
             let (.., by) = all
                 .entry(replica.engine.name())
-                .or_insert_with(|| (replica.engine.public_url(), Arc::clone(&replica.engine), ReportedBy::Nobody));
+                .or_insert_with(|| (url, Arc::clone(&replica.engine), ReportedBy::Nobody));
             *by = match (*by, replica.reports, replica.is_from_node) {
                 (_, Reports::Current | Reports::Draining, false) => ReportedBy::Sidecar,
                 (ReportedBy::Nobody, Reports::Current, true) => {
@@ -190,7 +203,9 @@ impl PoolRegistry {
     pub(crate) fn tenant(&self, name: &str) -> Option<Arc<Tenant>> {
         let known = self.tenants.read().get(name).cloned();
         let tenant = known.or_else(|| {
-            let has_engines = *self.config.default_tenant == *name || self.has_registrations(name);
+            let has_engines = *self.config.default_tenant == *name
+                || self.has_registrations(name)
+                || (self.index)().view.has_tenant(name);
             has_engines.then(|| self.watched(name))
         })?;
         *tenant.used_at.lock() = Some(Instant::now());
@@ -204,7 +219,9 @@ impl PoolRegistry {
     }
 
     fn watched(&self, name: &str) -> Arc<Tenant> {
-        let inventory = Inventory::new(name, Arc::clone(&self.config), Arc::clone(&self.addresses), self.started);
+        let unregistered = Arc::clone(&self.unregistered);
+        let inventory =
+            Inventory::new(name, Arc::clone(&self.config), Arc::clone(&self.addresses), unregistered, self.started);
         let new = Arc::new(Tenant::new(name, inventory, Arc::clone(&self.index), Arc::clone(&self.config)));
         let tenant = Arc::clone(self.tenants.write().entry(Arc::clone(&new.name)).or_insert_with(|| Arc::clone(&new)));
         if Arc::ptr_eq(&tenant, &new) {

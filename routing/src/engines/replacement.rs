@@ -89,8 +89,9 @@ impl Replacement<'_> {
 
     /// True for a prefill engine, unless it answers now. Such an engine still does if no other engine remains.
     fn is_only_for_prefills(&self, found: &Discovered) -> bool {
-        let answers_now =
-            || self.tenant.pools().all().any(|one| one.engine.address == found.address && one.role != Role::Prefill);
+        let answers_now = || {
+            self.tenant.pools().all().any(|one| one.engine.address == Some(found.address) && one.role != Role::Prefill)
+        };
         found.role.is_some_and(|assigned| assigned.role == Role::Prefill) && !answers_now()
     }
 
@@ -104,7 +105,9 @@ impl Replacement<'_> {
             return Vec::new();
         }
         let url = found.url.at(found.address);
-        if let Some(known) = self.tenant.inventory.engines().iter().find(|one| one.is_listed() && one.url == url) {
+        if let Some(known) =
+            self.tenant.inventory.engines().iter().find(|one| one.is_listed() && one.url.as_ref() == Some(&url))
+        {
             return served_models(known);
         }
         // An added engine is unknown if its address isn't allowed, and must not get the key.

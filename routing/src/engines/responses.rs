@@ -2,14 +2,14 @@
 //! return 404.
 //!
 //! A node remembers the response ids that it observes, and queries the engines for unknown ids. The query also works
-//! after a restart, or if another node routed the first request.
+//! after a restart, or if another node routed the first request. For engines that they may not query, the nodes share the
+//! ids through the live state.
 //!
 //! At the proxy, a response belongs to the client that created it. For a tenant token the proxy proposes a *tagged* id,
 //! which contains a hash of the client and so needs no memory. For all other ids, the nodes share the client through
 //! the live state.
 
 use crate::engines::engine::Engine;
-use crate::engines::probe::Probe;
 use crate::recent::Recent;
 use futures::StreamExt;
 use prefixd_net::environment;
@@ -96,9 +96,10 @@ impl StoredResponses {
         self.clients.iter()
     }
 
-    pub(crate) fn remember(&self, id: &str, owner: &Engine) {
+    /// Records the id of the engine that stores a response.
+    pub(crate) fn remember(&self, id: &str, owner: &Arc<str>) {
         if is_id(id) {
-            self.owners.insert(id.into(), Arc::clone(&owner.id));
+            self.owners.insert(id.into(), Arc::clone(owner));
         }
     }
 
@@ -121,13 +122,13 @@ impl StoredResponses {
             let _permit = self.requests.acquire().await.ok()?;
             let key = engine.key();
             let authorization = key.as_deref().or(authorization);
-            let has_response = Probe { client, url: &engine.url, authorization }.has_response(id).await;
+            let has_response = engine.probe_with(client, authorization)?.has_response(id).await;
             has_response.then_some(engine)
         };
         let answers = futures::stream::iter(engines).map(ask).buffer_unordered(MAX_REQUESTS_PER_SEARCH);
         let mut owners = answers.filter_map(std::future::ready);
         let owner = tokio::time::timeout(TIMEOUT, owners.next()).await.ok()??;
-        self.remember(id, &owner);
+        self.remember(id, &owner.id);
         Some(owner)
     }
 }

@@ -48,10 +48,11 @@ pub(super) async fn watch(
         while !is_done() {
             while running.try_join_next().is_some() {}
             tenant.maintain();
-            let engines = tenant.inventory.engines();
+            let mut engines = tenant.inventory.engines();
             for fault in engines.iter().filter_map(|engine| engine.take_new_fault()) {
                 outbox.publish(&tenant.name, || Kind::Health(fault));
             }
+            engines.retain(|engine| engine.may_be_contacted());
             for engine in due_for_probe(&engines, tenant.waking.is_active()) {
                 engine.start_probe();
                 running.spawn(probe(Arc::clone(&tenant), Arc::clone(engine), client.clone(), Arc::clone(&metrics)));

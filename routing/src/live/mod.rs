@@ -18,13 +18,14 @@ pub use restart::AffinityRevision;
 pub(crate) use state::LiveState;
 
 use crate::engines::engine::Engine;
+use crate::engines::responses::is_id;
 use crate::engines::tenant::Tenant;
 use crate::metrics::{Chooser, RouterMetrics};
 use crate::pick::{Candidate, Choice, Estimate, Progress, Request, RequestId, Wait};
 use peers::Peers;
 use prefixd_net::keys::ClientId;
 use prefixd_routing_protocols::live::update::Kind;
-use prefixd_routing_protocols::live::{FailedDelivery, StoredResponse};
+use prefixd_routing_protocols::live::{FailedDelivery, ResponseOwner, StoredResponse};
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -65,6 +66,14 @@ impl Assigned {
         if self.tenant.responses.assign(id, client) {
             let response = StoredResponse { id: id.to_owned(), client: client.0 };
             self.state.outbox.publish(&self.tenant.name, || Kind::StoredResponse(response));
+        }
+    }
+
+    /// Tells the other nodes which engine has stored the response.
+    pub(crate) fn publish_response_owner(&self, id: &str, engine: &str) {
+        if is_id(id) {
+            let owner = ResponseOwner { id: id.to_owned(), engine: engine.to_owned() };
+            self.state.outbox.publish(&self.tenant.name, || Kind::ResponseOwner(owner));
         }
     }
 

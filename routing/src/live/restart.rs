@@ -109,7 +109,7 @@ impl Live {
                     synced.cancel();
                 }
                 // The other nodes no longer subscribe to the previous process.
-                Kind::Placements(_) | Kind::StoredResponse(_) | Kind::Progress(_) => {
+                Kind::Placements(_) | Kind::StoredResponse(_) | Kind::ResponseOwner(_) | Kind::Progress(_) => {
                     self.state.outbox.publish(&tenant, || kind.clone())
                 }
                 _ => {}

@@ -98,6 +98,7 @@ impl LiveState {
             }
             Kind::Placements(placements) => self.identifier.hear_placements(&placements, now_us()),
             Kind::StoredResponse(response) => _ = tenant()?.responses.assign(&response.id, ClientId(response.client)),
+            Kind::ResponseOwner(owner) => tenant()?.responses.remember(&owner.id, &owner.engine.into()),
             Kind::PredecessorRuns(_) => *self.predecessor_at.lock() = Some(Instant::now()),
             Kind::Journal(entries) => self.journal.hear(entries),
             Kind::Waiting(json) => self.journal.hear_waiting(&json)?,

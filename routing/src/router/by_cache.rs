@@ -16,7 +16,7 @@ use crate::router::select::{Candidates, Matches};
 use crate::router::selection::Selection;
 use crate::router::steps::limit_prefill_engines;
 use crate::router::waiting::{NoRoute, claim_of_prompt, claim_of_size};
-use crate::{IndexView, Reason};
+use crate::{Freshness, IndexView, Reason};
 use std::sync::{Arc, OnceLock};
 use tokio::task::JoinHandle;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -141,7 +141,8 @@ impl Router {
         if selection.reason == Reason::Load {
             let could_report_cache = kind.profile().events_flag.is_some();
             if !identified.has_cache_reports && could_report_cache {
-                selection.reason = Reason::NoCacheReports;
+                let is_stale = self.index().freshness == Freshness::Stale;
+                selection.reason = if is_stale { Reason::StaleIndex } else { Reason::NoCacheReports };
             } else if identified.has_cache_reports && identified.lacks_tokens {
                 selection.reason = Reason::UnknownTokens;
             }

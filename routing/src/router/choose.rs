@@ -241,14 +241,12 @@ impl Router {
         let mut replicas = match request.frontend {
             _ if reason.refusal_status().is_some() => return Err(reason.into()),
             Frontend::Proxy(_) => may_serve(tenant, pool.as_deref(), model)?,
-            Frontend::Picker { .. } if has_pods => {
-                members(tenant, pool.as_deref(), request.subset, Freshness::Current)?.replicas
-            }
+            Frontend::Picker { .. } if has_pods => members(tenant, pool.as_deref(), request.subset)?.replicas,
             Frontend::Picker { .. } | Frontend::RouteApi => return Err(reason.into()),
         };
         replicas.retain(|replica| !request.excluded.contains(&replica.engine.id));
         if let Some(subset) = request.subset.filter(|_| request.is_proxied()) {
-            replicas.retain(|replica| subset.endpoints().contains(replica.engine.address));
+            replicas.retain(|replica| subset.endpoints().contains(replica));
         }
         let filters = self.filters(request.subset);
         let candidates = Candidates::last_resort(Arc::clone(tenant), &replicas, filters)?;
@@ -260,10 +258,12 @@ impl Router {
     async fn candidates(&self, resolved: &Resolved<'_>, conversation: u64, round: Round) -> Result<Candidates, Reason> {
         let Resolved { request, tenant, model, .. } = resolved;
         let filters = self.filters(request.subset);
-        let freshness = self.index().freshness;
-        let is_usual = resolved.owner.is_none() && request.excluded.is_empty() && model.len() <= MAX_ID_BYTES;
+        let is_usual = resolved.owner.is_none()
+            && request.excluded.is_empty()
+            && request.names.is_empty()
+            && model.len() <= MAX_ID_BYTES;
         let all = || async {
-            let serving = serving(resolved, freshness, round.is_repeated).await?;
+            let serving = serving(resolved, round.is_repeated).await?;
             let filters = self.filters_for(resolved, &serving.replicas, round.policy);
             Candidates::new(Arc::clone(tenant), serving, model, filters)
         };
@@ -278,6 +278,7 @@ impl Router {
             adapter: String::new(),
             native_path: Kind::find_native_path(request.path).map(|(path, _)| path),
             has_body: request.size() > 0,
+            is_for_gateway: request.is_for_gateway(),
         };
         if let Some(sample) = Candidates::sample(tenant, &pools, &key, conversation, filters) {
             return Ok(sample);

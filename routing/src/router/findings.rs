@@ -51,7 +51,8 @@ impl Router {
     pub fn default_tenant_without_producers(&self) -> Option<String> {
         let tenant = self.pools.tenants().into_iter().find(|tenant| tenant.is_default_tenant())?;
         let is_in_use = tenant.used_at.lock().is_some_and(|at| at.elapsed() < IN_USE);
-        (is_in_use && tenant.pools().registered.is_empty()).then(|| tenant.name.to_string())
+        let pools = tenant.pools();
+        (is_in_use && pools.registered.is_empty() && pools.for_gateways.is_empty()).then(|| tenant.name.to_string())
     }
 
     /// Names the engines that fail, unless they seem to have been shut down: their sidecars have gone too.
@@ -62,7 +63,7 @@ impl Router {
             let reporting = pools.registered.iter().filter(|replica| replica.is_expected_to_work());
             let listed = pools.defined.values().flatten().filter(|replica| replica.engine.is_listed());
             let engines = reporting.chain(listed).map(|replica| &replica.engine);
-            for engine in engines.filter(|engine| engine.service() == Service::Active) {
+            for engine in engines.filter(|engine| engine.service() == Service::Active && engine.may_be_contacted()) {
                 failing.extend(engine.condition().problem().map(|problem| format!("{} {problem}", engine.id)));
             }
         }

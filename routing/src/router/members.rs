@@ -1,11 +1,12 @@
 //! Finds the members of the pool that a request may go to.
 
+use crate::Reason;
 use crate::engines::config::DEFAULT_POOL;
 use crate::engines::engine::Engine;
 use crate::engines::filter::{Endpoints, Replicas, Subset};
 use crate::engines::pool::Replica;
 use crate::engines::tenant::Tenant;
-use crate::{Freshness, Reason};
+use crate::router::request::RouteRequest;
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,27 +21,52 @@ pub(super) struct Members {
 
 /// Returns the members of the pool of this name, or of the default pool. Without a list of the operator, the pool is
 /// the gateway's own subset, or else the registered engines.
-pub(super) fn members(
+pub(super) fn members(tenant: &Tenant, pool: Option<&str>, subset: Option<&Subset>) -> Result<Members, Reason> {
+    find_members(tenant, pool, subset, false)
+}
+
+/// Like [`members`], but includes the replicas that only the frontend of a request can use.
+pub(super) fn members_for(tenant: &Tenant, pool: Option<&str>, request: &RouteRequest<'_>) -> Result<Members, Reason> {
+    find_members(tenant, pool, request.subset, request.is_for_gateway())
+}
+
+/// Replicas for the URLs that a gateway allows, and that the node doesn't know. A gateway can't add to a pool of the
+/// settings.
+pub(super) fn unregistered_allowed(tenant: &Tenant, pool: Option<&str>, request: &RouteRequest<'_>) -> Replicas {
+    if request.names.allowed.is_empty() || !request.is_for_gateway() {
+        return Replicas::new();
+    }
+    let pools = tenant.pools();
+    if !pools.configured.is_open(pool) {
+        return Replicas::new();
+    }
+    let known = pools.known.iter().filter(|replica| replica.model.is_some() || replica.engine.is_listed());
+    tenant.inventory.allowed_replicas(&request.names.unknown_urls(known.map(Arc::as_ref)))
+}
+
+fn find_members(
     tenant: &Tenant,
     pool: Option<&str>,
     subset: Option<&Subset>,
-    freshness: Freshness,
+    is_for_gateway: bool,
 ) -> Result<Members, Reason> {
     let pools = tenant.pools();
     let name = pools.configured.name(pool);
-    let is_up_to_gateway =
-        subset.is_some_and(|subset| subset.is_trusted) && name == DEFAULT_POOL && !pools.configured.contains(name);
+    let is_open = pools.configured.is_open(pool);
+    let is_up_to_gateway = is_open && subset.is_some_and(|subset| subset.is_trusted);
     let defined = if is_up_to_gateway { None } else { pools.defined.get(name) };
     if defined.is_none() && pool.is_some_and(|name| name != DEFAULT_POOL) {
         return Err(Reason::UnknownPool);
     }
     let all = defined.unwrap_or(&pools.registered);
-    let size = all.len();
+    let further = if is_open && is_for_gateway { &pools.for_gateways[..] } else { &[] };
+    let size = all.len() + further.len();
     let trusted = subset.filter(|subset| subset.is_trusted && defined.is_none()).map(Subset::endpoints);
     let subset = subset.map(Subset::endpoints);
     // Nodes register the members of named pools, which doesn't put them into the default one.
-    let all = all.iter().filter(|replica| defined.is_some() || trusted.is_some() || !replica.is_from_node);
-    let allowed = all.clone().filter(|replica| subset.is_none_or(|subset| subset.contains(replica.engine.address)));
+    let all =
+        all.iter().filter(|replica| defined.is_some() || trusted.is_some() || !replica.is_from_node).chain(further);
+    let allowed = all.clone().filter(|replica| subset.is_none_or(|subset| subset.contains(replica)));
     let mut replicas = Replicas::with_capacity(size);
     replicas.extend(allowed.cloned());
     if let Some(subset) = trusted {
@@ -49,9 +75,6 @@ pub(super) fn members(
         pools.roles.apply(&mut replicas);
     }
     let are_listed = defined.is_some() || trusted.is_some();
-    if !are_listed && freshness == Freshness::Stale {
-        return Err(Reason::StaleIndex);
-    }
     if replicas.is_empty() {
         return Err(if all.count() == 0 { Reason::NoEngine } else { Reason::NoneAllowed });
     }
@@ -64,7 +87,7 @@ fn unknown_addresses(subset: &Endpoints, replicas: &[Arc<Replica>]) -> Vec<Socke
     if !has_ranks && replicas.len() == subset.addresses.len() + subset.hosts.len() {
         return Vec::new();
     }
-    let known: HashSet<SocketAddr> = replicas.iter().map(|replica| replica.engine.address).collect();
+    let known: HashSet<SocketAddr> = replicas.iter().filter_map(|replica| replica.engine.address).collect();
     let mut addresses: Vec<SocketAddr> = subset.addresses.iter().copied().collect();
     // The pods of a pool have the same ports.
     let ports: HashSet<u16> = known.iter().map(SocketAddr::port).collect();

@@ -16,6 +16,8 @@ mod by_cache;
 mod choose;
 mod demand;
 pub(crate) mod findings;
+#[cfg(test)]
+mod gateway_tests;
 mod members;
 pub(crate) mod plan;
 mod policy;
@@ -59,7 +61,7 @@ use crate::request::prompt::Api;
 use crate::router::resolve::pool_of_model;
 use crate::tokenize::PromptTokenizer;
 use crate::tokenize::tokens::Tokens;
-use crate::{Freshness, IndexView, ReadIndex, Reason};
+use crate::{IndexView, ReadIndex, Reason};
 use arc_swap::{ArcSwap, Guard};
 use members::members;
 use parking_lot::Mutex;
@@ -204,7 +206,8 @@ impl Router {
         let Some(tenant) = tenant else { return Vec::new() };
         let has_id =
             |one: &&Arc<Replica>| *one.id == *id.replica && one.model_name().is_some_and(|name| **name == *id.model);
-        match tenant.pools().registered.iter().find(has_id) {
+        let pools = tenant.pools();
+        match pools.registered.iter().chain(&pools.for_gateways).find(has_id) {
             Some(replica) => self.identifier.recent_prompts(&tenant.name, &replica.key),
             None => Vec::new(),
         }
@@ -232,7 +235,7 @@ impl Router {
         let filters = self.filters(None);
         let mut candidates = match Candidates::sample(&tenant, &pools, &key, environment::random(), filters) {
             Some(sample) => sample,
-            None => prompt_candidates(tenant, key.pool.as_deref(), request, index.freshness, filters)?.or_sample(
+            None => prompt_candidates(tenant, key.pool.as_deref(), request, filters)?.or_sample(
                 &pools,
                 &key,
                 environment::random(),
@@ -274,10 +277,9 @@ fn prompt_candidates(
     tenant: Arc<Tenant>,
     pool: Option<&str>,
     request: &PromptRequest<'_>,
-    freshness: Freshness,
     filters: Filters,
 ) -> Result<Candidates, Reason> {
-    let members = members(&tenant, pool, None, freshness)?;
+    let members = members(&tenant, pool, None)?;
     let serving = filter::serving(&members.replicas, request.model).ok_or(Reason::UnknownModel)?;
     if request.adapter.is_empty() {
         return Candidates::new(tenant, serving, request.model, filters);

@@ -42,7 +42,8 @@ impl Router {
         let mut all = Vec::new();
         for tenant in self.pools.tenants() {
             for engine in tenant.inventory.engines().iter().filter(|engine| engine.service() == Service::Active) {
-                all.push((Arc::clone(&tenant.name), Arc::clone(&engine.id), engine.public_url().to_string()));
+                let Some(url) = engine.public_url() else { continue };
+                all.push((Arc::clone(&tenant.name), Arc::clone(&engine.id), url.to_string()));
             }
         }
         all.sort();
@@ -125,7 +126,7 @@ impl Router {
         for tenant in self.pools.tenants() {
             let pools = tenant.pools();
             let mut ledger = tenant.ledger.lock();
-            for replica in pools.all() {
+            for replica in pools.all_for_gateways() {
                 all.insert((Arc::clone(&tenant.name), Arc::clone(&replica.id)), ledger.work(now_us, &replica.key));
             }
         }

@@ -1,6 +1,7 @@
 //! The routing request that frontends pass to the router.
 
 use crate::engines::filter::Subset;
+use crate::engines::names::EngineNames;
 use crate::request::body::RequestBody;
 use crate::request::parse::api_of_path;
 use crate::request::prompt::{Api, Prompt};
@@ -79,6 +80,8 @@ pub(crate) struct RouteRequest<'a> {
     pub(crate) subset: Option<&'a Subset>,
     /// Engines that have failed this request, or would.
     pub(crate) excluded: &'a EngineIds,
+    /// The engines that the gateway excludes or allows.
+    pub(crate) names: &'a EngineNames<'a>,
     /// True after a failed attempt. The request has then been admitted already.
     pub(crate) is_retry: bool,
     /// Path of the request; empty if it is unknown.
@@ -103,6 +106,11 @@ impl RouteRequest<'_> {
     /// True if the request has arrived at the proxy.
     pub(super) fn is_proxied(&self) -> bool {
         matches!(self.frontend, Frontend::Proxy(_))
+    }
+
+    /// True if the caller sends the request itself, and can find an engine by its replica id.
+    pub(super) fn is_for_gateway(&self) -> bool {
+        !matches!(self.frontend, Frontend::Proxy(_) | Frontend::Picker { .. })
     }
 
     /// Size of the body in bytes.

@@ -1,5 +1,6 @@
 //! Resolves the prompt, model and pool of a request, once per attempt.
 
+use crate::Reason;
 use crate::engines::client_keys::{PassedKey, Validity};
 use crate::engines::config::{DEFAULT_POOL, DefinedPools};
 use crate::engines::engine::Engine;
@@ -15,9 +16,8 @@ use crate::request::body::MAX_MEMORY_WAIT;
 use crate::request::model_field::{find_model, model_in_query};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::{Api, Prompt};
-use crate::router::members::{engines_of, members};
+use crate::router::members::{engines_of, members, members_for, unregistered_allowed};
 use crate::router::request::RouteRequest;
-use crate::{Freshness, Reason};
 use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_net::environment;
 use std::sync::{Arc, OnceLock};
@@ -196,7 +196,7 @@ impl<'a> Resolved<'a> {
         let names = if in_any_pool { pool_names(&pools).collect() } else { vec![self.pool.as_deref()] };
         let mut replicas = Replicas::new();
         for name in names {
-            if let Ok(members) = members(&self.tenant, name, self.request.subset, Freshness::Current) {
+            if let Ok(members) = members_for(&self.tenant, name, self.request) {
                 replicas.extend(members.replicas);
             }
         }
@@ -206,6 +206,7 @@ impl<'a> Resolved<'a> {
         if let Some(serving) = filter::serving(&replicas, &self.model).filter(|_| !self.model.is_empty()) {
             replicas = serving.replicas;
         }
+        replicas.extend(unregistered_allowed(&self.tenant, self.pool.as_deref(), self.request));
         let key = self.request.authorization.cloned();
         Box::pin(self.tenant.responses.owner(id, engines_of(&replicas), &self.tenant.client, key.as_deref())).await
     }
@@ -292,7 +293,7 @@ fn pool_of_engine(tenant: &Tenant, engine: &Engine) -> Option<String> {
     let pools = tenant.pools();
     for name in pool_names(&pools) {
         let pool = pools.configured.name(name);
-        let Ok(members) = members(tenant, name, None, Freshness::Current) else { continue };
+        let Ok(members) = members(tenant, name, None) else { continue };
         if members.replicas.iter().any(|replica| replica.engine.id == engine.id && pools.is_listed_in(pool, replica)) {
             return name.map(str::to_owned);
         }
@@ -331,7 +332,7 @@ fn likeliest_pool(tenant: &Tenant, pools: &Pools, model: &str) -> Option<String>
     let mut has_unlisted = false;
     for name in pool_names(pools) {
         let pool = pools.configured.name(name);
-        let replicas = members(tenant, name, None, Freshness::Current).map(|members| members.replicas);
+        let replicas = members(tenant, name, None).map(|members| members.replicas);
         let (listed, unlisted): (Replicas, Replicas) =
             replicas.unwrap_or_default().into_iter().partition(|replica| pools.is_listed_in(pool, replica));
         if !listed.is_empty() {

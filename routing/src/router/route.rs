@@ -148,10 +148,10 @@ impl Route {
 
     /// Headers that tell gateways and engines about the choice.
     pub fn headers(&self) -> Vec<(&'static str, String)> {
-        let mut headers = vec![(DESTINATION, self.replica.engine.address.to_string())];
+        let mut headers = Vec::from_iter(self.replica.endpoint().map(|endpoint| (DESTINATION, endpoint)));
         headers.extend(self.engine_headers(&self.replica));
-        if let Some(prefill) = self.prefill() {
-            headers.push((PREFILL_HEADER, prefill.engine.address.to_string()));
+        if let Some(endpoint) = self.prefill().and_then(|prefill| prefill.endpoint()) {
+            headers.push((PREFILL_HEADER, endpoint));
         }
         headers
     }

@@ -555,6 +555,7 @@ fn by_phase(replicas: &[Arc<Replica>], filters: Filters) -> Result<(Replicas, Re
     // The decode engine is a better last resort than a prefill engine that fails.
     prefill.retain(|replica| {
         replica.role == Role::Prefill
+            && replica.url.is_some()
             && !matches!(replica.engine.condition(), Condition::Ejected | Condition::NoProgress)
     });
     Ok((decode, prefill))

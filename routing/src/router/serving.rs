@@ -1,24 +1,46 @@
 //! Finds the members of a pool that serve the model and the API of a request.
 
+use crate::Reason;
 use crate::engines::filter::{self, Replicas, Serving};
 use crate::engines::pool::Replica;
 use crate::engines::tenant::Tenant;
 use crate::request::prompt::Api;
-use crate::router::members::{engines_of, members};
+use crate::router::members::{engines_of, members, members_for, unregistered_allowed};
 use crate::router::resolve::{Resolved, has_several_models, is_model_away};
-use crate::{Freshness, Reason};
 use prefixd_kinds::Kind;
 use std::sync::Arc;
 
-/// The replicas of a request's pool that serve its model, and have its stored response if it refers to one. No engine
-/// is asked about a request that `is_repeated`.
-pub(super) async fn serving(
-    resolved: &Resolved<'_>,
-    freshness: Freshness,
-    is_repeated: bool,
-) -> Result<Serving, Reason> {
+/// The replicas that serve a request's model, have its stored response if it refers to one, and that its gateway allows.
+/// No engine is asked about a request that `is_repeated`.
+pub(super) async fn serving(resolved: &Resolved<'_>, is_repeated: bool) -> Result<Serving, Reason> {
+    let Resolved { request, tenant, .. } = resolved;
+    let found = serving_members(resolved, is_repeated).await;
+    if request.names.is_empty() {
+        return found;
+    }
+    let is_allowed = request.names.filter();
+    let mut unregistered = unregistered_allowed(tenant, resolved.pool.as_deref(), request);
+    if let Some(owner) = &resolved.owner {
+        unregistered.retain(|replica| replica.engine.id == owner.id);
+    }
+    let mut serving = match found {
+        Ok(serving) => serving,
+        // If the gateway sends the model to known engines under another name, the others must not get all its requests.
+        Err(reason) if resolved.owner.is_none() && tenant.pools().all_for_gateways().any(|one| is_allowed(one)) => {
+            return Err(reason);
+        }
+        Err(reason) if unregistered.is_empty() => return Err(reason),
+        Err(_) => Serving::any(Replicas::new()),
+    };
+    serving.replicas.append(&mut unregistered);
+    serving.replicas.retain(|replica| is_allowed(replica));
+    if serving.replicas.is_empty() { Err(Reason::NoneAllowed) } else { Ok(serving) }
+}
+
+/// Like [`serving`] for the members of the request's pool, regardless of the names that the gateway gives.
+async fn serving_members(resolved: &Resolved<'_>, is_repeated: bool) -> Result<Serving, Reason> {
     let Resolved { request, tenant, model, .. } = resolved;
-    let mut members = members(tenant, resolved.pool.as_deref(), request.subset, freshness)?;
+    let mut members = members_for(tenant, resolved.pool.as_deref(), request)?;
     if let Some(owner) = &resolved.owner {
         members.replicas.retain(|replica| replica.engine.id == owner.id);
     }
@@ -41,7 +63,7 @@ pub(super) async fn serving(
 
 /// The members of a pool that may serve a model, whatever their health.
 pub(super) fn may_serve(tenant: &Tenant, pool: Option<&str>, model: &str) -> Result<Replicas, Reason> {
-    let members = members(tenant, pool, None, Freshness::Current)?;
+    let members = members(tenant, pool, None)?;
     let replicas = filter::may_serve(members.replicas, model, || has_several_models(tenant));
     match replicas.is_empty() {
         false => Ok(replicas),
@@ -71,7 +93,7 @@ async fn find_model(resolved: &Resolved<'_>, members: Replicas, is_repeated: boo
     if serving.is_some() && !can_learn_more {
         return serving;
     }
-    if !is_repeated {
+    if !is_repeated && members.iter().any(|replica| replica.engine.may_be_contacted()) {
         Box::pin(tenant.models.read(engines_of(&members), &tenant.client, client_key)).await;
     }
     // The proxy would send the request to one of these engines anyway. A gateway may have others.
@@ -88,11 +110,12 @@ fn serving_unlisted(resolved: &Resolved<'_>, members: &[Arc<Replica>], if_unknow
     if replicas.is_empty() && tenant.models.is_accepted(model) {
         replicas = members.to_vec();
     }
-    let is_listed_elsewhere = || tenant.pools().all().any(|replica| replica.has_served(model) == Some(true));
+    let is_listed_elsewhere =
+        || tenant.pools().all_for_gateways().any(|replica| replica.has_served(model) == Some(true));
     if replicas.is_empty() || tenant.models.was_served(model) || is_listed_elsewhere() {
         return None;
     }
     let is_pool_given = request.pool.is_some() || request.subset.is_some();
-    let has_one_model = if is_pool_given { filter::have_one_model(members) } else { !has_several_models(tenant) };
+    let has_one_model = filter::have_one_model(members) && (is_pool_given || !has_several_models(tenant));
     has_one_model.then(|| Serving::any(replicas))
 }

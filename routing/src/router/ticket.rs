@@ -261,7 +261,7 @@ impl Ticket {
             self.engine.doubt_rank_numbers();
         }
         if status >= 500 {
-            self.engine.health().record_failure(&self.caller);
+            self.engine.record_error(&self.caller);
         }
         if self.is_inference && (is_late || self.is_relayed) {
             self.engine.blame(if status == 400 { Blame::Unlikely } else { Blame::Likely });
@@ -287,7 +287,10 @@ impl Ticket {
         if self.state == State::Failed {
             return;
         }
-        self.assigned.tenant.responses.remember(id, &self.engine);
+        self.assigned.tenant.responses.remember(id, &self.engine.id);
+        if !self.engine.may_be_contacted() {
+            self.assigned.publish_response_owner(id, &self.engine.id);
+        }
         if let Some(client) = self.author.filter(|_| self.is_inference) {
             self.assigned.assign_response(id, client);
         }

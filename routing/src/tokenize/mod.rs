@@ -1,5 +1,6 @@
 //! Tokenizes a request's prompt. The node's own tokenizer ([`Tokenizers`]) is used where it agrees with the engine's
-//! tokenizer ([`check`]); otherwise an engine tokenizes the prompt (`remote`). Text is neither stored nor logged.
+//! tokenizer ([`check`]); otherwise an engine tokenizes the prompt (`remote`). If the node may contact no engine, it
+//! trusts its own tokenizer. Text is neither stored nor logged.
 
 mod cache;
 pub mod check;
@@ -43,6 +44,10 @@ pub(crate) struct Target {
 }
 
 impl Target {
+    fn has_engine_to_ask(&self) -> bool {
+        self.engines.iter().any(|engine| engine.may_be_contacted())
+    }
+
     /// See [`prefixd_kinds::tokenizer::Tokenizer::prepares_chats_like_node`].
     pub(crate) fn prepares_chats_like_node(&self) -> bool {
         let mut tokenizers = self.engines.iter().filter_map(|engine| engine.kind().profile().tokenizer);
@@ -109,6 +114,9 @@ impl PromptTokenizer {
         prompt: Arc<Prompt>,
         wants_exact: bool,
     ) -> (BoxFuture<'static, Option<Vec<Tokens>>>, bool) {
+        if !target.has_engine_to_ask() {
+            return (self.tokenize_alone(target, prompt), true);
+        }
         let local = self
             .local
             .model(&target.model)
@@ -143,6 +151,22 @@ impl PromptTokenizer {
             }
         };
         (Box::pin(async move { tokio::time::timeout(timeout, work).await.ok()? }), source != Source::Engine)
+    }
+
+    /// Tokenizes a prompt with the node's tokenizer, if it has one, without comparing that with an engine's.
+    fn tokenize_alone(&self, target: Target, prompt: Arc<Prompt>) -> BoxFuture<'static, Option<Vec<Tokens>>> {
+        let Some(local) = self.local.model(&target.model).cloned() else { return Box::pin(std::future::ready(None)) };
+        let needs_engine = prompt.conversation().is_some_and(|chat| chat.needs_engine());
+        let is_exact = !needs_engine && check::may_tokenize_on_node(&target, &prompt);
+        let cache = self.cache.clone();
+        let workers = self.workers().clone();
+        let timeout = self.local.limits().timeout;
+        let slot_wait = self.max_wait(prompt.body.len());
+        let work = async move {
+            let slot = tokio::time::timeout(slot_wait, workers.wait_for_slot(&target.tenant)).await.ok()?;
+            slot.run(move || local_tokens(&local, &cache, &target, &prompt, is_exact)).await?
+        };
+        Box::pin(async move { tokio::time::timeout(timeout, work).await.ok()? })
     }
 }
 

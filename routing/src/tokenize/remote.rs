@@ -46,7 +46,10 @@ struct Tokenized {
 pub(super) fn has_spare_engine(to: &Target) -> bool {
     to.engines.iter().any(|engine| {
         let (has_failed, calls) = engine.tokenizer_load();
-        !has_failed && calls < CALLS_PER_ENGINE && engine.kind().profile().tokenizer.is_some()
+        engine.may_be_contacted()
+            && !has_failed
+            && calls < CALLS_PER_ENGINE
+            && engine.kind().profile().tokenizer.is_some()
     })
 }
 
@@ -58,6 +61,7 @@ pub(super) async fn tokenize(to: &Target, prompt: &Prompt) -> Option<Vec<Tokens>
     }
     let mut engines: Vec<_> =
         to.engines.iter().map(|engine| (engine.tokenizer_load(), environment::random::<u32>(), engine)).collect();
+    engines.retain(|(.., engine)| engine.may_be_contacted());
     engines.sort_unstable_by_key(|(load, random, _)| (*load, *random));
     let able = engines.into_iter().filter_map(|(.., engine)| Some((engine, engine.kind().profile().tokenizer?)));
     let able: Vec<_> = able.take(2).collect();
@@ -190,9 +194,9 @@ async fn post<T: DeserializeOwned + Send + 'static>(
 ) -> Result<T, Failure> {
     let max_bytes = (RESPONSE_BYTES_PER_BYTE * body.len() + MIN_RESPONSE_BYTES).min(MAX_RESPONSE_BYTES);
     let key = engine.key().or_else(|| to.authorization.clone());
-    let request = to.client.post(&engine.url, path, body).authorization(key.as_deref());
+    let request = to.client.post(engine.url.as_ref().ok_or(Failure::Absent)?, path, body).authorization(key.as_deref());
     let response = request.max_bytes(max_bytes).send(TIMEOUT).await.map_err(|error| {
-        tracing::debug!(engine = %engine.address, path, %error, "an engine failed to tokenize a prompt");
+        tracing::debug!(engine = %engine.id, path, %error, "an engine failed to tokenize a prompt");
         if matches!(error, HttpError::Refused) {
             engine.record_unreachable();
         }

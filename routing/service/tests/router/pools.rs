@@ -146,6 +146,29 @@ async fn a_request_stays_in_its_pool_and_with_its_model() {
 }
 
 #[tokio::test]
+async fn a_gateway_excludes_and_allows_engines_by_name() {
+    let server = start(&[], &[]).await;
+    let stub = start_engine("m");
+    let by_name = format!("localhost:{}", stub.address.port());
+    register(&server, engine("a", &by_name), &[]).await;
+    register(&server, wire::RegisteredReplica { address: String::new(), ..engine("b", "") }, &[]).await;
+    wait_condition(&server, &stub, "healthy").await;
+    for name in ["a", &by_name, &stub.url()] {
+        let others = post(&server, "/v1/route", &[("x-prefixd-exclude", name)], &prompt("m", 0)).await;
+        assert_eq!(
+            [&others["replica"], &others["url"], &others["endpoint"]],
+            [&json!("b"), &Value::Null, &Value::Null]
+        );
+        assert_eq!(post(&server, "/v1/route", &[("x-prefixd-endpoints", name)], &prompt("m", 0)).await["replica"], "a");
+    }
+    // The header may come from a client, and so adds no engine.
+    for header in [("x-prefixd-exclude", "a, b"), ("x-prefixd-endpoints", "http://unknown.invalid:1")] {
+        assert_eq!(post(&server, "/v1/route", &[header], &prompt("m", 0)).await["reason"], "none_allowed");
+    }
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn an_engine_is_chosen_as_soon_as_its_registration_is_acknowledged() {
     let server = start(&[], &[]).await;
     let engines = ["m"; 5].map(start_engine);

@@ -94,7 +94,7 @@ pub(super) enum Part {
 
 /// Answer with the choice. Without an engine the request goes on, and the gateway chooses.
 pub(super) fn choice(part: Part, route: &Result<Route, Reason>, mut remove_headers: Vec<String>) -> ProcessingResponse {
-    let engine = route.as_ref().ok().map(|route| route.replica.engine.address);
+    let engine = route.as_ref().ok().and_then(|route| route.replica.engine.address);
     let headers = route.as_ref().map(Route::headers).unwrap_or_default();
     remove_headers.retain(|name| headers.iter().all(|(set, _)| set != name));
     let set_headers = headers.iter().map(|(name, value)| set_header(name, value)).collect();

@@ -5,6 +5,7 @@ use crate::api::ext_proc::channel::{Closed, Incoming, Outgoing};
 use crate::api::ext_proc::messages::{self, Part};
 use crate::api::recorder::{Phase, Recorder};
 use crate::engines::filter::Subset;
+use crate::engines::names::EngineNames;
 use crate::request::body::RequestBody;
 use crate::request::parse::api_of_path;
 use crate::request::prompt::Api;
@@ -309,6 +310,7 @@ impl PickerStream {
             pool: self.pool.as_deref(),
             subset: self.subset.as_ref(),
             excluded: &NO_ENGINES,
+            names: &EngineNames::ANY,
             path: &self.path,
             wants_token_ids: false,
             is_dry_run: self.is_dry_run,

@@ -42,7 +42,7 @@ impl Recorder {
         let header = |name| messages::header(headers, name);
         let status: StatusCode = header(":status").and_then(|status| status.parse().ok()).unwrap_or_default();
         let form = Form::of(header("content-type"), header("content-encoding"));
-        let chosen = self.ticket.as_ref().map(|ticket| ticket.engine().address);
+        let chosen = self.ticket.as_ref().and_then(|ticket| ticket.engine().address);
         let other_engine = metadata.and_then(messages::served_by).filter(|address| Some(*address) != chosen);
         let was_retried = other_engine.is_some() || header("x-envoy-attempt-count").is_some_and(|count| count != "1");
         if let Some(ticket) = &mut self.ticket {

@@ -61,7 +61,8 @@ impl Exchange {
             return self.run_operation(rest, body).await;
         }
         let engine = self.call.tenant.inventory.get(id).ok_or(ProxyError::UnknownEngine)?;
-        let sent = self.worker.client.send(&engine.url, request_to(&engine, &self.call, body));
+        let url = engine.url.as_ref().ok_or(ProxyError::UnknownEngine)?;
+        let sent = self.worker.client.send(url, request_to(&engine, &self.call, body));
         let Ok(outcome) = tokio::time::timeout(self.worker.proxy.config.response_timeout, sent).await else {
             return Err(ProxyError::EngineTimeout);
         };

@@ -7,7 +7,7 @@ use crate::api::proxy::upload::Received;
 use crate::api::proxy::{Proxy, headers, paths};
 use crate::engines::client_keys::{Validity, checks_keys};
 use crate::engines::engine::Engine;
-use crate::engines::probe::Probe;
+use crate::engines::names::EngineNames;
 use crate::engines::responses::{id_in_path, tagged_id};
 use crate::engines::tenant::Tenant;
 use crate::request::parse::api_of_path;
@@ -155,7 +155,7 @@ impl Call {
             return Ok(());
         }
         let probe =
-            Probe { client: &self.tenant.client, url: &engine.url, authorization: self.authorization.as_deref() };
+            engine.probe_with(&self.tenant.client, self.authorization.as_deref()).ok_or(ProxyError::UnconfirmedKey)?;
         probe.models().await.map(drop).map_err(|_| ProxyError::UnconfirmedKey)
     }
 
@@ -247,6 +247,7 @@ impl Call {
             pool: self.pool.as_deref(),
             subset: None,
             excluded,
+            names: &EngineNames::ANY,
             path: self.routed_path(),
             body: &received.head,
             body_bytes: length.unwrap_or(usize::from(!received.is_complete())),

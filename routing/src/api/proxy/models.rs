@@ -108,7 +108,7 @@ pub(super) async fn ask_any(
 async fn ask(client: &StreamingClient, engine: &Engine, mut request: Request) -> Option<Response<Bytes>> {
     request.headers_mut().remove(ACCEPT_ENCODING);
     request.headers_mut().remove(CONTENT_LENGTH);
-    let (mut head, body) = client.send(&engine.url, request).await.ok()?.into_parts();
+    let (mut head, body) = client.send(engine.url.as_ref()?, request).await.ok()?.into_parts();
     headers::remove_hop_by_hop(&mut head.headers);
     head.version = Version::HTTP_11;
     let body = axum::body::to_bytes(body, MAX_MODELS_BYTES).await.ok()?;

@@ -60,7 +60,8 @@ impl StepError {
 impl Worker {
     /// Sends a step, and waits for the head of its response. Dropping the future cancels the step.
     pub(super) async fn send(&self, step: Step) -> Result<Response, StepError> {
-        let error = match self.client.send(&step.engine.url, step.request).await {
+        let url = step.engine.url.as_ref().ok_or(StepError::NotConnected(HttpError::Refused))?;
+        let error = match self.client.send(url, step.request).await {
             Ok(response) => return Ok(response),
             Err(error) => error,
         };

@@ -3,7 +3,6 @@
 use crate::engines::backoff::Backoff;
 use crate::engines::engine::Engine;
 use crate::engines::health::Condition;
-use crate::engines::probe::Probe;
 use crate::engines::pulls::SourceHealth;
 use prefixd_kinds::settings::{Connector, Settings};
 use prefixd_net::http_client::HttpClient;
@@ -132,7 +131,8 @@ impl Engine {
         self.features().next_read_at = Some(now + RETRY_INTERVAL);
         let key = self.key();
         let kind = self.kind();
-        let reader = Probe { client, url: &self.url, authorization: key.as_deref() }.reader();
+        let Some(probe) = self.probe_with(client, key.as_deref()) else { return };
+        let reader = probe.reader();
         if let Ok(pages) = reader.pages(kind, kind.profile().settings_pages).await {
             let settings = kind.settings(&pages);
             let mut features = self.features();

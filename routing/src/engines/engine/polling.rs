@@ -28,7 +28,7 @@ impl Engine {
         loop {
             {
                 let mut state = self.state.lock();
-                if state.probed_at >= Some(asked_at) {
+                if state.probed_at >= Some(asked_at) || !self.may_be_contacted() {
                     return;
                 }
                 state.probed_at = None;
@@ -61,7 +61,7 @@ impl Engine {
     /// increase of the engine's cache counters.
     pub(crate) async fn probe(&self, client: &HttpClient, now_us: u64) -> HitCounts {
         let key = self.key();
-        let probe = Probe { client, url: &self.url, authorization: key.as_deref() };
+        let Some(probe) = self.probe_with(client, key.as_deref()) else { return HitCounts::default() };
         let started = Instant::now();
         let kind = self.recognize(probe).await;
         let load = async { if self.may_sleep() { None } else { probe.reader().load(kind).await.ok() } };

@@ -43,7 +43,7 @@ impl Engine {
             None if self.is_behind_ingress() || shares_ip() => {
                 "it shares its IP address, and only reports the port of its p2p tier with VLLM_SERVER_DEV_MODE=1"
             }
-            None => return Some((self.address.ip().to_string(), port)),
+            None => return Some((self.address?.ip().to_string(), port)),
         };
         let was_reported = std::mem::replace(&mut self.features().pull_source.is_address_reported, true);
         if !was_reported {
@@ -53,7 +53,8 @@ impl Engine {
     }
 
     fn is_own_host(&self, host: &str) -> bool {
-        let ip = self.address.ip();
-        host.parse() == Ok(ip) || host == self.url.host() || host == "localhost" && ip.is_loopback()
+        let (Some(address), Some(url)) = (self.address, &self.url) else { return false };
+        let ip = address.ip();
+        host.parse() == Ok(ip) || host == url.host() || host == "localhost" && ip.is_loopback()
     }
 }

@@ -21,6 +21,8 @@ fn tenant_of(index: &Index) -> Tenant {
         default_tenant: "t".into(),
         pools: Default::default(),
         pods: Arc::default(),
+        may_contact_engines: true,
+        block_tokens: None,
         networks: Default::default(),
         own_ports: Vec::new(),
         separates_tenants: false,
@@ -31,7 +33,7 @@ fn tenant_of(index: &Index) -> Tenant {
         replica_timeout: Duration::ZERO,
     });
     let addresses = Arc::new(Addresses::new(Arc::clone(&config), Arc::clone(&read)));
-    let inventory = Inventory::new("t", Arc::clone(&config), addresses, Instant::now());
+    let inventory = Inventory::new("t", Arc::clone(&config), addresses, Arc::default(), Instant::now());
     Tenant::new("t", inventory, read, config)
 }
 

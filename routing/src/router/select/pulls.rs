@@ -108,7 +108,8 @@ impl Candidates {
     fn shares_ip(&self, replica: &Replica) -> bool {
         let engine = &replica.engine;
         let pools = self.tenant.pools();
-        pools.all().any(|other| other.engine.address.ip() == engine.address.ip() && other.engine.id != engine.id)
+        let ip = engine.address.map(|address| address.ip());
+        pools.all().any(|other| other.engine.address.map(|address| address.ip()) == ip && other.engine.id != engine.id)
     }
 }
 

@@ -141,6 +141,8 @@ impl Cluster {
                 has_proxy: true,
                 tuning: self.tuning,
                 pods: Arc::default(),
+                may_contact_engines: true,
+                block_tokens: None,
                 networks: Networks::default(),
                 own_ports: Vec::new(),
                 separates_tenants: false,

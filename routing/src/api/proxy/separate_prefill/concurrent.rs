@@ -31,7 +31,8 @@ impl Exchange {
         let source = route.computing();
         let port = source.engine.features().settings.bootstrap_port;
         let rank = source.rank.and_then(|rank| source.engine.rank_in_request(rank));
-        let bootstrap = Bootstrap { host: source.engine.address.ip(), port, rank, room };
+        let address = source.engine.address.ok_or(StepError::NoBlocks)?;
+        let bootstrap = Bootstrap { host: address.ip(), port, rank, room };
         let decode = prepare(&self.call, route, body.body(), Transfer::ConcurrentDecode(bootstrap));
         let worker = Arc::clone(&self.worker);
         let mut decoding = async move { worker.send(decode).await }.boxed();

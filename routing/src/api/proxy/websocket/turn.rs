@@ -71,7 +71,7 @@ impl Turn {
         body.push(message);
         let received = Received { head: body, rest: None };
         let engine = &socket.replica.engine;
-        let subset = Subset::new([engine.address.to_string().as_str()], false);
+        let subset = Subset::new(socket.replica.endpoint().as_deref(), false);
         let mut excluded = EngineIds::new();
         for other in call.tenant.inventory.engines().iter() {
             if other.address == engine.address && other.id != engine.id {

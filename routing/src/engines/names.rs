@@ -1,0 +1,112 @@
+//! The names by which gateways refer to engines: replica ids, URLs and `HOST:PORT`.
+
+use crate::engines::pool::Replica;
+use prefixd_index::limits::MAX_ID_BYTES;
+use prefixd_net::BaseUrl;
+use std::collections::HashSet;
+
+/// A gateway's limits on the engines for one request.
+#[derive(Copy, Clone, Debug)]
+pub struct EngineNames<'a> {
+    /// Engines that must not be chosen.
+    pub excluded: &'a [String],
+    /// If not empty, the only engines that may be chosen. An unknown URL among them is a candidate too, so these names
+    /// must come from the gateway itself, and never from its client.
+    pub allowed: &'a [String],
+}
+
+impl EngineNames<'_> {
+    /// No limits.
+    pub const ANY: EngineNames<'static> = EngineNames { excluded: &[], allowed: &[] };
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.excluded.is_empty() && self.allowed.is_empty()
+    }
+
+    /// Returns a test for the replicas that may be chosen.
+    pub(crate) fn filter(&self) -> impl Fn(&Replica) -> bool + use<> {
+        let excluded: NameSet = self.excluded.iter().map(String::as_str).collect();
+        let allowed: NameSet = self.allowed.iter().map(String::as_str).collect();
+        move |replica| !excluded.contains(replica) && (allowed.0.is_empty() || allowed.contains(replica))
+    }
+
+    /// The allowed URLs that are the name of none of these replicas.
+    pub(crate) fn unknown_urls<'r>(&self, replicas: impl Iterator<Item = &'r Replica>) -> Vec<BaseUrl> {
+        if self.allowed.is_empty() {
+            return Vec::new();
+        }
+        let known: HashSet<&str> = replicas.flat_map(Replica::names).collect();
+        let mut seen = HashSet::new();
+        let mut urls = Vec::new();
+        for name in self.allowed.iter().filter(|name| !known.contains(name.as_str())) {
+            let Some(url) = url_of_name(name) else { continue };
+            let name = normalized(&url);
+            if !known.contains(name.as_str()) && seen.insert(name) {
+                urls.push(url);
+            }
+        }
+        urls
+    }
+}
+
+/// Names as they were given, and the URLs among them in their [`normalized`] form.
+#[derive(Debug, Default)]
+pub(crate) struct NameSet(HashSet<String>);
+
+impl NameSet {
+    pub(crate) fn insert(&mut self, name: &str) {
+        self.0.insert(name.to_owned());
+        self.0.extend(url_of_name(name).as_ref().map(normalized));
+    }
+
+    pub(crate) fn contains(&self, replica: &Replica) -> bool {
+        replica.names().any(|name| self.0.contains(name))
+    }
+}
+
+impl<'a> FromIterator<&'a str> for NameSet {
+    fn from_iter<I: IntoIterator<Item = &'a str>>(names: I) -> Self {
+        let mut set = Self::default();
+        for name in names {
+            set.insert(name);
+        }
+        set
+    }
+}
+
+/// Parses a name that is a URL or `HOST:PORT`. A host alone is taken for a replica id.
+pub(super) fn url_of_name(name: &str) -> Option<BaseUrl> {
+    if name.len() > MAX_ID_BYTES || !name.contains(':') {
+        return None;
+    }
+    // The base URL of an OpenAI client ends with `/v1`.
+    let name = name.trim_end_matches('/');
+    name.strip_suffix("/v1").unwrap_or(name).parse().ok()
+}
+
+/// The host, port and path of a URL, in a form that is equal for the usual spellings.
+pub(super) fn normalized(url: &BaseUrl) -> String {
+    let host = if url.host() == "localhost" { "127.0.0.1" } else { url.host() };
+    format!("{host}:{}{}", url.port(), url.path())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_spellings_of_a_url_are_one_name() {
+        for (name, expected) in [
+            ("http://Engine:8000/v1/", Some("engine:8000")),
+            ("engine:8000", Some("engine:8000")),
+            ("https://engine/a/v1", Some("engine:443/a")),
+            ("http://localhost:1", Some("127.0.0.1:1")),
+            ("[::1]:1", Some("[::1]:1")),
+            ("engine", None),
+            ("ray:replica", None),
+            ("ftp://engine:1", None),
+        ] {
+            assert_eq!(url_of_name(name).as_ref().map(normalized).as_deref(), expected, "{name}");
+        }
+    }
+}

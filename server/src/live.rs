@@ -192,7 +192,7 @@ impl Restore {
         let mut frames = self.predecessor.unwrap_or_else(|| stream::empty().boxed());
         // The stream itself records each frame. Updates follow `Synced` until the predecessor exits.
         while let Some(frame) = frames.next().await {
-            if let Ok(IndexUpdate { kind: Some(Kind::Synced(_)) }) = IndexUpdate::decode(frame) {
+            if is_synced_frame(&frame) {
                 self.restored.cancel();
             }
             tokio::task::coop::consume_budget().await;
@@ -251,14 +251,23 @@ impl LiveState {
     }
 }
 
+/// The frame that ends the initial state of a node without an extension.
+pub fn index_only_synced() -> Bytes {
+    // Peers ignore the origin of an index-only node.
+    encode(Kind::Synced(Synced { origin: 0, is_index_only: true }))
+}
+
+/// True if a frame ends the initial state of a node.
+pub fn is_synced_frame(frame: &Bytes) -> bool {
+    matches!(IndexUpdate::decode(frame.clone()), Ok(IndexUpdate { kind: Some(Kind::Synced(_)) }))
+}
+
 /// The frames that a node without an extension sends besides heartbeats: `Synced`, and nothing more until `requests`
 /// end.
 fn index_only_frames(requests: Frames) -> Frames {
-    // Peers ignore the origin of an index-only node.
-    let synced = encode(Kind::Synced(Synced { origin: 0, is_index_only: true }));
     // Yields nothing, but keeps the stream open until the requests end.
     let keep_open = requests.filter(|_| std::future::ready(false));
-    stream::iter([synced]).chain(keep_open).boxed()
+    stream::iter([index_only_synced()]).chain(keep_open).boxed()
 }
 
 impl SharedState for LiveState {

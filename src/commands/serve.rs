@@ -1,5 +1,4 @@
-//! `prefixd serve`: runs the index service, adds the router if one of its settings is given, and prints the
-//! addresses.
+//! `prefixd serve`: runs the index service and the router, and prints the addresses.
 
 use crate::error::usage;
 use crate::print;
@@ -9,7 +8,6 @@ use prefixd_net::error_chain;
 use prefixd_routing_service::settings::{RouterSettings, SETTINGS as ROUTER_SETTINGS};
 use prefixd_server::config::{Config, LogFormat, ServeArgs};
 use prefixd_server::startup::heap;
-use prefixd_server::startup::host::StartExtension;
 use prefixd_server::startup::listeners::BoundAddrs;
 use prefixd_server::startup::local_models;
 use prefixd_server::startup::process::serve;
@@ -22,7 +20,7 @@ use std::process::ExitCode;
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
 Runs a node. Without flags, the node forms a single-node cluster of the index service, and listens on 127.0.0.1 only. \
-The router starts only if one of its settings is given. To route requests, set --engines and --proxy-addr.
+Gateways need no setting to call Choose. To proxy requests, set --engines and --proxy-addr.
 
 Every setting is available as a flag, an environment variable and a key in the --config file.";
 
@@ -78,8 +76,7 @@ pub(super) async fn run(Args(args): Args) -> Result<ExitCode> {
         tracing::warn!("{finding}");
     }
     router.log_open_ports(settings);
-    let start_router = config.extension.is_some().then_some(prefixd_routing_service::start as StartExtension);
-    let ended = serve(&config, credentials, start_router, print_addresses).await;
+    let ended = serve(&config, credentials, Some(prefixd_routing_service::start), print_addresses).await;
     if let Err(error) = &ended {
         tracing::error!("prefixd is exiting: {}", error_chain(&**error));
     }
@@ -139,7 +136,7 @@ fn print_addresses(config: &Config, bound: &BoundAddrs) {
     let scheme = if config.settings.internal_tls_cert_file.is_some() { "https" } else { "http" };
     let mut text = format!(
         "prefixd {version}, node {node:?}, data in {data}\n\
-         \x20 gRPC      {grpc:<21}  for gateways, producers and --server: InferenceCache, health, reflection\n\
+         \x20 gRPC      {grpc:<21}  for gateways, producers and --server: Choose, InferenceCache, health, reflection\n\
          \x20 HTTP      {http:<21}  /healthz /readyz /metrics\n\
          \x20 internal  {internal:<21}  for people: {scheme}://{internal}/, for the controller: /snapshot /policy /probe\n\
          \x20 node      {node_port:<21}  for other nodes and operators: prefixd ctl --admin {node_port}{} status\n",

@@ -2,13 +2,16 @@
 //!
 //! `prefixd-routing` chooses engines, and knows nothing of Raft or of the process. This crate gives it its
 //! [`settings`], its ports (`frontends`), the pods of its pools (`pods`) and the KV cache events of its engines
-//! (`subscribe`), and adds its part to the node's metrics and [`overview`]. Start reading at [`start()`].
+//! (`subscribe`), and adds its part to the node's metrics and [`overview`]. Without settings, it
+//! starts the router at the first call of Choose (`on_demand`). Start reading at [`start()`].
 
 mod affinity_file;
+mod choose;
 mod engine_admin;
 mod frontends;
 mod inference_pool;
 mod metrics;
+mod on_demand;
 pub mod overview;
 mod pd_route;
 mod pods;

@@ -19,7 +19,8 @@ impl Collector for RouterCollector {
     }
 }
 
-fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fmt::Result {
+/// Encodes all metrics of a router.
+pub(crate) fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fmt::Result {
     let tokenizers = router.tokenizer().states();
     gauges(
         encoder,

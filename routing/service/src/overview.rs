@@ -146,18 +146,19 @@ fn traffic_totals(router: &Router) -> TrafficTotals {
     for reason in Reason::ALL {
         let count = metrics.requests(reason).get();
         totals.lookups += count;
-        if !matches!(reason, Reason::CachedPrefix | Reason::Conversation) {
-            *totals.without_hint.entry(reason_label(reason)).or_default() += count;
+        if let Some(label) = without_hint(reason) {
+            *totals.without_hint.entry(label).or_default() += count;
         }
     }
     totals
 }
 
-/// Says why no engine was chosen for its cache.
-fn reason_label(reason: Reason) -> &'static str {
-    match reason {
+/// Says why no engine was chosen for its cache; `None` if one was.
+pub(crate) fn without_hint(reason: Reason) -> Option<&'static str> {
+    Some(match reason {
+        Reason::CachedPrefix | Reason::Conversation => return None,
         Reason::StoredResponse => "The request refers to a stored response",
         Reason::NoPrompt => "The request has no prompt",
         reason => reason.problem().map_or(gate_label(Gate::NoMatch), |(what, _)| what),
-    }
+    })
 }

@@ -4,23 +4,25 @@ use crate::metrics::RouterCollector;
 use crate::overview::{ExplainedRequest, History, RouterOverview};
 use crate::pods::{PodWatches, Pods};
 use crate::settings::{ENGINE_KEY_FLAG, RouterSettings};
-use crate::{engine_admin, pd_route};
+use crate::{choose, engine_admin, pd_route};
 use futures::future::BoxFuture;
 use prefixd_index::engine::ReplicaId;
 use prefixd_net::BoxError;
 use prefixd_net::links::{Frames, SharedState};
 use prefixd_proto::admin::{EngineCounts, ManageEnginesRequest, Replica};
 use prefixd_proto::finding::Finding;
+use prefixd_proto::gateway::{ChooseRequest, ReportProgressRequest};
 use prefixd_proto::inferencecache::{LookupPdRouteRequest, LookupPdRouteResponse, LookupRouteRequest};
 use prefixd_raft::AdminExtension;
 use prefixd_routing::admin::EngineAdmin;
+use prefixd_routing::api::choose::ChooseApi;
 use prefixd_routing::engines::config::DefinedPools;
 use prefixd_routing::journal::RECENT;
 use prefixd_routing::router::Router;
 use prefixd_server::advice::traffic::unknown_tenant;
 use prefixd_server::config::Config;
 use prefixd_server::config::credentials::read_authorization;
-use prefixd_server::extension::{Extension, PromptKind, UpgradeStatus};
+use prefixd_server::extension::{Choice, Chooser, Extension, PromptKind, UpgradeStatus};
 use prefixd_server::metrics::traffic::LastHour;
 use prefixd_server::overview::{Overview, Window};
 use prefixd_server::recent_lookups::RecentPrompt;
@@ -40,6 +42,7 @@ const SWITCH_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The router of a node, with the parts around it.
 pub(crate) struct RouterService {
     pub(crate) router: Arc<Router>,
+    pub(crate) choose: ChooseApi,
     pub(crate) admin: Arc<EngineAdmin>,
     pub(crate) history: Arc<History>,
     /// Metrics of the engines to which this node subscribes.
@@ -50,6 +53,33 @@ pub(crate) struct RouterService {
     pub(crate) missing_frontend: Option<Finding>,
     /// Once this is cancelled, no request is held.
     pub(crate) stopping: CancellationToken,
+}
+
+impl Chooser for RouterService {
+    fn choose(&self, request: ChooseRequest, is_dry_run: bool) -> BoxFuture<'_, Result<Choice, Status>> {
+        Box::pin(choose::answer(&self.choose, request, is_dry_run))
+    }
+
+    fn report_progress(&self, request: &ReportProgressRequest) {
+        self.choose.report_progress(request);
+    }
+
+    fn register_metrics(&self, registry: &mut Registry) {
+        registry.register_collector(Box::new(RouterCollector(Arc::clone(&self.router))));
+        Arc::clone(&self.subscribed).register(registry);
+    }
+
+    fn recent_prompts(&self, replica: &ReplicaId) -> Vec<RecentPrompt> {
+        choose::recent_prompts(&self.router, replica)
+    }
+
+    fn shared_state(self: Arc<Self>) -> Arc<dyn SharedState> {
+        self.router.live().clone()
+    }
+
+    fn updates_for_successor(&self) -> Frames {
+        self.router.live().updates_for_successor()
+    }
 }
 
 impl Extension for RouterService {
@@ -69,11 +99,6 @@ impl Extension for RouterService {
             findings.push(finding.clone());
         }
         findings
-    }
-
-    fn register_metrics(&self, registry: &mut Registry) {
-        registry.register_collector(Box::new(RouterCollector(Arc::clone(&self.router))));
-        Arc::clone(&self.subscribed).register(registry);
     }
 
     fn last_hour(&self) -> LastHour {
@@ -102,14 +127,6 @@ impl Extension for RouterService {
         Ok(self.router.pools().check_registration(tenant, address)?)
     }
 
-    fn recent_prompts(&self, replica: &ReplicaId) -> Vec<RecentPrompt> {
-        self.router
-            .recent_prompts(replica)
-            .into_iter()
-            .map(|(adapter, hashes)| RecentPrompt { adapter, hashes })
-            .collect()
-    }
-
     fn token_ids<'a>(&'a self, lookup: &'a LookupRouteRequest, kind: PromptKind) -> BoxFuture<'a, Option<Vec<u32>>> {
         Box::pin(async move {
             let body = if kind == PromptKind::Completion {
@@ -120,10 +137,6 @@ impl Extension for RouterService {
             let ids = self.router.token_ids(&lookup.tenant_id, body.to_string().as_bytes()).await?;
             Some(ids.to_vec())
         })
-    }
-
-    fn shared_state(&self) -> Arc<dyn SharedState> {
-        self.router.live().clone()
     }
 
     fn upgrade_status(&self) -> UpgradeStatus {
@@ -138,10 +151,6 @@ impl Extension for RouterService {
 
     fn upgrade_status_changed(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.router.metrics().work_ended.notified())
-    }
-
-    fn updates_for_successor(&self) -> Frames {
-        self.router.live().updates_for_successor()
     }
 
     fn prepare_reload<'a>(&'a self, old: &'a Config, new: &'a Config) -> BoxFuture<'a, anyhow::Result<()>> {

@@ -2,6 +2,7 @@
 
 use crate::affinity_file::AffinityFile;
 use crate::frontends::Frontends;
+use crate::on_demand::OnDemandRouter;
 use crate::overview::History;
 use crate::pods::{PodWatches, Pods};
 use crate::service::RouterService;
@@ -11,12 +12,13 @@ use crate::{engine_admin, warm_up};
 use anyhow::Context;
 use futures::future::BoxFuture;
 use prefixd_net::port_runtime::PortRuntime;
+use prefixd_routing::api::choose::ChooseApi;
 use prefixd_routing::engines::config::EngineConfig;
 use prefixd_routing::journal::{AccessLog, JournalConfig, TraceRecorder};
 use prefixd_routing::router::{Router, RouterConfig};
 use prefixd_routing::{Freshness, IndexView, MemoryLimits, ReadIndex};
 use prefixd_server::config::memory::node_bytes;
-use prefixd_server::extension::Extension;
+use prefixd_server::extension::Started;
 use prefixd_server::health::MAX_START_DELAY;
 use prefixd_server::live::Restore;
 use prefixd_server::startup::host::Host;
@@ -29,16 +31,21 @@ const EVENT_BACKLOG_TIME: Duration = Duration::from_secs(3);
 /// Shortest time without a leader for which the router still uses the registered engines.
 const REGISTRATIONS_TRUSTED_FOR: Duration = Duration::from_secs(60);
 
-/// Starts the router in a node.
+/// Starts the router in a node. Without any of its settings, the router starts at the first call of Choose.
 ///
 /// # Errors
 /// A thread, a certificate, the trace or the access log can't be created, or a pool needs Kubernetes and there is none.
-pub fn start(host: Host<'_>) -> BoxFuture<'_, anyhow::Result<Arc<dyn Extension>>> {
+pub fn start(host: Host<'_>) -> BoxFuture<'_, anyhow::Result<Started>> {
     Box::pin(start_parts(host))
 }
 
-async fn start_parts(host: Host<'_>) -> anyhow::Result<Arc<dyn Extension>> {
+async fn start_parts(host: Host<'_>) -> anyhow::Result<Started> {
     let settings = RouterSettings::parse(host.config.raw())?;
+    if host.config.extension.is_none() {
+        let config = router_config(&host, &settings, &Pods::default())?;
+        let chooser = Arc::new(OnDemandRouter::new(index_reader(&host), config, host));
+        return Ok(Started { chooser, extension: None });
+    }
     let data_dir = &host.config.settings.data_dir;
     let engines_thread = PortRuntime::start("engines")?;
     let pods = Pods::default();
@@ -78,7 +85,8 @@ async fn start_parts(host: Host<'_>) -> anyhow::Result<Arc<dyn Extension>> {
     tasks.writers.spawn_on(subscribers.run(lifecycle.writers_stopping.clone()), subscribe_thread.handle());
     tasks.threads.push(subscribe_thread);
 
-    Ok(Arc::new(RouterService {
+    let service = Arc::new(RouterService {
+        choose: ChooseApi::new(Arc::clone(&router)),
         router,
         admin,
         history,
@@ -87,7 +95,8 @@ async fn start_parts(host: Host<'_>) -> anyhow::Result<Arc<dyn Extension>> {
         pod_watches: pod_watches.into(),
         missing_frontend: settings.missing_frontend(),
         stopping: lifecycle.stopping.clone(),
-    }))
+    });
+    Ok(Started { chooser: service.clone(), extension: Some(service) })
 }
 
 /// Converts the settings, and opens the access log and the trace.
@@ -101,7 +110,7 @@ fn router_config(host: &Host<'_>, settings: &RouterSettings, pods: &Pods) -> any
             default_tenant: settings.default_tenant.as_str().into(),
             pools: settings.engines.clone(),
             pods: Arc::clone(&pods.found),
-            may_contact_engines: true,
+            may_contact_engines: host.config.extension.is_some(),
             block_tokens: host.config.rank().block_size,
             networks: settings.engine_networks.clone(),
             own_ports: host.own_ports.clone(),
@@ -112,6 +121,7 @@ fn router_config(host: &Host<'_>, settings: &RouterSettings, pods: &Pods) -> any
             key: Arc::new(move || credentials.authorization(ENGINE_KEY_FLAG).map(Arc::from)),
             replica_timeout: host.config.settings.replica_timeout,
         },
+        is_on_demand: host.config.extension.is_none(),
         admission: settings.admission(&host.lifecycle.stopping),
         journal: JournalConfig {
             node: host.config.node_name.as_str().into(),

@@ -2,6 +2,7 @@
 //! decision is in [`crate::router`].
 
 pub mod authorize;
+pub mod choose;
 pub mod ext_proc;
 #[doc(hidden)]
 pub mod fuzzing;

@@ -12,7 +12,7 @@ use crate::engines::networks::items;
 use crate::router::Router;
 use crate::router::request::{Frontend, NO_ENGINES, RouteRequest};
 use crate::router::route::{Route, reason_of};
-use crate::router::ticket::Observer;
+use crate::router::ticket::{Observer, Ticket};
 use axum::body::Body;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, ORIGIN};
@@ -20,6 +20,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Extension, Json};
+use prefixd_net::environment;
 use prefixd_net::keys::ClientId;
 use prefixd_net::tls::ConnectionSlot;
 use serde::{Deserialize, Serialize};
@@ -29,13 +30,45 @@ use std::time::Duration;
 
 /// Largest report of a ticket.
 const MAX_REPORT_BYTES: usize = 4 << 10;
+/// Time without a report after which a request is considered ended.
+const IDLE_LIMIT: Duration = Duration::from_secs(300);
 
 struct RouteApi {
     router: Arc<Router>,
     tenant: Arc<str>,
     authorize: Authorize,
     body_timeout: Duration,
-    tickets: Tickets,
+    tickets: Tickets<Ticket>,
+}
+
+/// A caller's report on the progress of a response.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct TicketReport {
+    status: Option<u16>,
+    first_token: bool,
+    response_id: Option<String>,
+    end: bool,
+}
+
+impl RouteApi {
+    /// Applies a report. Returns false if the tenant has no such ticket.
+    fn apply(&self, tenant: &str, id: &str, report: &TicketReport) -> bool {
+        let Ok(id) = u128::from_str_radix(id, 16) else { return false };
+        self.tickets.report(tenant, id, report.end, |ticket| {
+            if let Some(status) = report.status {
+                ticket.status(status);
+            }
+            match report.end {
+                true if report.first_token || report.status.is_some() => ticket.complete(),
+                false if report.first_token => ticket.first_token(),
+                _ => {}
+            }
+            if let Some(id) = &report.response_id {
+                ticket.stored_response(id);
+            }
+        })
+    }
 }
 
 /// Parameters in the path.
@@ -87,7 +120,7 @@ async fn route(
         return body_timeout();
     };
     connection.authorize();
-    api.tickets.expire();
+    api.tickets.expire(|_, silence| silence >= IDLE_LIMIT);
     let subset = header("x-prefixd-endpoints").map(|list| Subset::new([list], false));
     let excluded_lists = headers.get_all("x-prefixd-exclude").iter().filter_map(|value| value.to_str().ok());
     let excluded: Vec<String> = excluded_lists.flat_map(items).map(str::to_owned).collect();
@@ -116,7 +149,10 @@ async fn route(
     if let Ok(route) = &mut route
         && header("x-prefixd-ticket") == Some("true")
     {
-        ticket = api.tickets.open(tenant, api.router.ticket(route, authorization, Observer::Gateway));
+        let id = environment::random();
+        let opened = api.router.ticket(route, authorization, Observer::Gateway);
+        // Random ids don't collide.
+        ticket = api.tickets.open(tenant, id, opened, |_, _| {}).then(|| format!("{id:032x}"));
     }
     Json(answer(&route, ticket)).into_response()
 }
@@ -135,7 +171,7 @@ async fn report(
         return body_timeout();
     };
     match serde_json::from_slice(&body.unwrap_or_default()) {
-        Ok(report) if api.tickets.report(tenant, &names.ticket, &report) => StatusCode::NO_CONTENT.into_response(),
+        Ok(report) if api.apply(tenant, &names.ticket, &report) => StatusCode::NO_CONTENT.into_response(),
         Ok(_) => error(StatusCode::NOT_FOUND, "unknown ticket: it has ended, or was issued by another node"),
         Err(why) => error(StatusCode::BAD_REQUEST, &format!("invalid report: {why}")),
     }

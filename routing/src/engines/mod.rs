@@ -31,6 +31,7 @@ pub mod probe;
 mod producers;
 pub(crate) mod pulls;
 pub mod registry;
+pub(crate) mod repeats;
 mod replacement;
 pub(crate) mod responses;
 pub(crate) mod retries;

@@ -10,6 +10,7 @@ use crate::engines::inventory::{Inventory, Pools, RegistrationsVersion};
 use crate::engines::large_pool::LARGE;
 use crate::engines::models::Models;
 use crate::engines::pool::Replica;
+use crate::engines::repeats::Repeats;
 use crate::engines::responses::StoredResponses;
 use crate::engines::retries::{FailedDeliveries, RetryBudgets};
 use crate::engines::role_problems::{RoleProblems, UsedFrontends};
@@ -40,6 +41,8 @@ pub(crate) struct Tenant {
     pub(crate) inventory: Inventory,
     /// The work of all replicas of the tenant, so that a replica in several pools has one queue.
     pub(crate) ledger: Mutex<Ledger>,
+    /// Locked before the ledger.
+    pub(crate) repeats: Mutex<Repeats>,
     pub(crate) responses: StoredResponses,
     /// Client for the calls that requests wait for.
     pub(crate) client: HttpClient,
@@ -72,6 +75,7 @@ impl Tenant {
             inventory,
             client_keys: ClientKeys::default(),
             ledger: Mutex::new(Ledger::new(config.tuning, config.memory.reservation_bytes())),
+            repeats: Mutex::default(),
             responses: StoredResponses::new(config.memory.stored_response_bytes()),
             client: HttpClient::default(),
             retries: RetryBudgets::default(),

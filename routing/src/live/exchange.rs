@@ -12,6 +12,7 @@ use prefixd_routing_protocols::live::Update;
 use prefixd_routing_protocols::live::update::Kind;
 use prost::Message;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -62,11 +63,15 @@ impl Subscription for PeerSubscription {
         match kind {
             Some(Kind::Synced(synced)) => {
                 // A node without a router can own no model, and subscribes to no engine.
-                if !synced.is_index_only {
+                if !synced.is_index_only || !self.peer.has_settings() {
                     self.origin = Some(synced.origin);
                     self.peers.insert(self.member, Arc::clone(&self.peer));
                 }
                 return Ok(true);
+            }
+            Some(Kind::ChooseInUse(message)) => {
+                self.peer.is_on_demand.store(message.is_on_demand, Ordering::Relaxed);
+                self.state.announce_choose();
             }
             Some(Kind::Choice(choice)) => self.peer.receive(choice),
             Some(kind) => _ = self.state.apply(&tenant, kind),

@@ -25,8 +25,10 @@ use crate::pick::{Candidate, Choice, Estimate, Progress, Request, RequestId, Wai
 use peers::Peers;
 use prefixd_net::keys::ClientId;
 use prefixd_routing_protocols::live::update::Kind;
-use prefixd_routing_protocols::live::{FailedDelivery, ResponseOwner, StoredResponse};
+use prefixd_routing_protocols::live::{Assignment, FailedDelivery, ResponseOwner, StoredResponse};
+use state::{Decision, decide};
 use std::borrow::Cow;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio_util::sync::CancellationToken;
@@ -58,9 +60,16 @@ pub(crate) struct Assigned {
     state: Arc<LiveState>,
     pub(crate) tenant: Arc<Tenant>,
     id: RequestId,
+    /// True if the request repeats an earlier call of its gateway, and shares that call's entry in the ledger.
+    pub(crate) is_repeat: bool,
 }
 
 impl Assigned {
+    /// True if the gateway reports the progress to another node, at which it has repeated its call.
+    pub(crate) fn is_taken_over(&self) -> bool {
+        self.id.origin == self.state.origin && self.tenant.repeats.lock().is_taken_over(self.id)
+    }
+
     /// Records on all nodes that a client has made a stored response.
     pub(crate) fn assign_response(&self, id: &str, client: ClientId) {
         if self.tenant.responses.assign(id, client) {
@@ -85,7 +94,8 @@ impl Assigned {
 
 impl Live {
     pub(crate) fn new(state: LiveState, metrics: Arc<RouterMetrics>) -> Self {
-        let (peers, requests, synced) = Default::default();
+        let (requests, synced) = Default::default();
+        let peers = Arc::new(Peers::new(state.is_on_demand));
         Self { state: Arc::new(state), peers, metrics, requests, synced }
     }
 
@@ -94,7 +104,7 @@ impl Live {
         self.synced.clone()
     }
 
-    /// Ids of the other nodes that run a router, and whose state this node receives.
+    /// Ids of the other nodes that run a router with settings, and whose state this node receives.
     pub fn peers(&self) -> Vec<u64> {
         self.peers.ids()
     }
@@ -127,22 +137,28 @@ impl Live {
         RequestId { origin: self.state.origin, number: self.requests.fetch_add(1, Ordering::Relaxed) }
     }
 
+    /// Records that a gateway has called Choose, so that the other nodes start their routers.
+    pub(crate) fn announce_choose(&self) {
+        self.state.announce_choose();
+    }
+
     /// Asks the model's owner to choose the engines for a request, and publishes the assignment to all nodes. An error
-    /// means that the request must wait for admission.
+    /// means that the request must wait for admission. Requests with the same `gateway_id` are assigned once.
     pub(crate) async fn choose(
         &self,
         tenant: &Arc<Tenant>,
         model: &str,
         request: &Request,
+        gateway_id: Option<NonZeroU64>,
         candidates: &[Candidate],
     ) -> Result<Option<Chosen>, Wait> {
+        let assign = |decision, chooser| self.assign(tenant, request, gateway_id, candidates, decision, chooser);
         let here = |chooser| {
-            let choice = tenant.admit(request, candidates)?;
-            Ok(choice
-                .and_then(|(choice, estimates)| self.assign(tenant, request, candidates, choice, estimates, chooser)))
+            let decision = decide(tenant, request, gateway_id, candidates)?;
+            Ok(decision.and_then(|decision| assign(decision, chooser)))
         };
-        let has_a_choice = candidates.len() > 1 || request.claim.may_wait;
-        let Some(owner) = self.peers.owner(&tenant.name, model).filter(|_| has_a_choice) else {
+        let needs_owner = candidates.len() > 1 || request.claim.may_wait || gateway_id.is_some();
+        let Some(owner) = self.peers.owner(&tenant.name, model).filter(|_| needs_owner) else {
             return here(Chooser::Own);
         };
         let positions = (candidates.len() > SHORTLIST).then(|| tenant.shortlist(request, candidates, SHORTLIST));
@@ -151,17 +167,16 @@ impl Live {
             None => candidates.into(),
         };
         let position = |at: usize| positions.as_ref().map_or(Some(at), |positions| positions.get(at).copied());
-        let answer = owner.ask(wire::choose(&tenant.name, request, &told)).await;
+        let answer = owner.ask(wire::choose(&tenant.name, request, gateway_id, &told)).await;
         if let Some(wait) = answer.as_ref().and_then(wire::read_wait) {
             return Err(wait);
         }
-        let chosen = answer.and_then(|answer| {
+        let decision = answer.and_then(|answer| {
             let choice = wire::read_choice(&answer, position)?;
-            Some((choice, answer.estimates.into_iter().map(wire::read_estimate).collect()))
+            let estimates = answer.estimates.into_iter().map(wire::read_estimate).collect();
+            Some(Decision { choice, estimates, repeats: answer.repeats.map(wire::read_id) })
         });
-        match chosen
-            .and_then(|(choice, estimates)| self.assign(tenant, request, candidates, choice, estimates, Chooser::Peer))
-        {
+        match decision.and_then(|decision| assign(decision, Chooser::Peer)) {
             None => here(Chooser::Fallback),
             assigned => Ok(assigned),
         }
@@ -174,24 +189,36 @@ impl Live {
         request: &Request,
         candidates: &[Candidate],
     ) -> Option<Chosen> {
-        let (choice, estimates) = tenant.admit(request, candidates).ok()??;
-        self.assign(tenant, request, candidates, choice, estimates, Chooser::Own)
+        let decision = decide(tenant, request, None, candidates).ok()??;
+        self.assign(tenant, request, None, candidates, decision, Chooser::Own)
     }
 
     fn assign(
         &self,
         tenant: &Arc<Tenant>,
         request: &Request,
+        gateway_id: Option<NonZeroU64>,
         candidates: &[Candidate],
-        choice: Choice,
-        estimates: Vec<Estimate>,
+        Decision { choice, estimates, repeats }: Decision,
         chooser: Chooser,
     ) -> Option<Chosen> {
-        let assignment = choice.assignment(request, candidates)?;
-        self.state.outbox.publish(&tenant.name, || Kind::Assigned(wire::assignment(&assignment)));
-        tenant.assign(assignment);
-        self.metrics.choices(chooser).inc();
-        let assigned = Assigned { state: Arc::clone(&self.state), tenant: Arc::clone(tenant), id: request.id };
+        if repeats.is_none() {
+            let assignment = choice.assignment(request, candidates)?;
+            if let Some(gateway_id) = gateway_id {
+                tenant.repeats.lock().record(gateway_id, &assignment);
+            }
+            let gateway_id = gateway_id.map_or(0, NonZeroU64::get);
+            let message = || Kind::Assigned(Assignment { gateway_id, ..wire::assignment(&assignment) });
+            self.state.outbox.publish(&tenant.name, message);
+            tenant.assign(assignment);
+            self.metrics.choices(chooser).inc();
+        }
+        let assigned = Assigned {
+            state: Arc::clone(&self.state),
+            tenant: Arc::clone(tenant),
+            id: repeats.unwrap_or(request.id),
+            is_repeat: repeats.is_some(),
+        };
         Some(Chosen { choice, estimates, assigned })
     }
 }

@@ -1,4 +1,7 @@
 //! Tracks the peers to which this node subscribes, and determines the owner of each model.
+//!
+//! A router that has started on demand knows neither listed engines nor their load. It therefore owns a model only if no
+//! router with settings answers, and never subscribes to an engine.
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -6,6 +9,7 @@ use prefixd_routing_protocols::live::{Choice, Choose};
 use prost::Message;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -19,6 +23,7 @@ const BACKOFF: Duration = Duration::from_millis(500);
 /// The subscriptions of a node.
 #[derive(Default)]
 pub(super) struct Peers {
+    is_on_demand: bool,
     members: RwLock<Members>,
 }
 
@@ -31,6 +36,7 @@ struct Members {
 /// One subscription.
 pub(super) struct Peer {
     requests: mpsc::Sender<Bytes>,
+    pub(super) is_on_demand: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -45,6 +51,10 @@ struct State {
 }
 
 impl Peers {
+    pub(super) fn new(is_on_demand: bool) -> Self {
+        Self { is_on_demand, ..Self::default() }
+    }
+
     pub(super) fn set_own_id(&self, id: u64) {
         self.members.write().own_id = id;
     }
@@ -66,20 +76,20 @@ impl Peers {
         let members = self.members.read();
         let weight = weights(tenant, model);
         let answering = members.synced.iter().filter(|(_, peer)| peer.answers());
-        let (id, peer) = answering.max_by_key(|(id, _)| weight(**id))?;
-        (weight(*id) > weight(members.own_id)).then(|| Arc::clone(peer))
+        let (id, peer) = answering.max_by_key(|(id, peer)| (peer.has_settings(), weight(**id)))?;
+        ((peer.has_settings(), weight(*id)) > (!self.is_on_demand, weight(members.own_id))).then(|| Arc::clone(peer))
     }
 
-    /// Number of subscribed nodes that come before this one for a name, by rendezvous hashing.
+    /// Number of subscribed nodes with settings that come before this one for a name, by rendezvous hashing.
     pub(super) fn rank(&self, name: &str) -> usize {
-        let members = self.members.read();
         let weight = weights("", name);
-        members.synced.keys().filter(|id| weight(**id) > weight(members.own_id)).count()
+        let own_weight = weight(self.members.read().own_id);
+        self.ids().into_iter().filter(|id| weight(*id) > own_weight).count()
     }
 
-    /// Ids of the subscribed nodes.
+    /// Ids of the subscribed nodes with settings.
     pub(super) fn ids(&self) -> Vec<u64> {
-        self.members.read().synced.keys().copied().collect()
+        self.members.read().synced.iter().filter(|(_, peer)| peer.has_settings()).map(|(id, _)| *id).collect()
     }
 }
 
@@ -91,7 +101,11 @@ fn weights(tenant: &str, name: &str) -> impl Fn(u64) -> u64 {
 
 impl Peer {
     pub(super) fn new(requests: mpsc::Sender<Bytes>) -> Self {
-        Self { requests, state: Mutex::default() }
+        Self { requests, is_on_demand: AtomicBool::new(false), state: Mutex::default() }
+    }
+
+    pub(super) fn has_settings(&self) -> bool {
+        !self.is_on_demand.load(Ordering::Relaxed)
     }
 
     /// Asks for a choice. `None` if the node doesn't answer in time.
@@ -163,6 +177,18 @@ mod tests {
             *owned.entry(owners[0]).or_default() += 1;
         }
         assert!(owned.len() == 3 && owned.values().all(|count| *count > 70), "{owned:?}");
+    }
+
+    #[test]
+    fn a_router_without_settings_yields_to_routers_with_settings() {
+        for (is_on_demand, is_peer_on_demand) in [(true, false), (false, true)] {
+            let peers = Peers::new(is_on_demand);
+            let peer = Peer::new(mpsc::channel(1).0);
+            peer.is_on_demand.store(is_peer_on_demand, Ordering::Relaxed);
+            peers.insert(1, Arc::new(peer));
+            assert!((0..50).all(|model| peers.owner("t", &model.to_string()).is_some() == is_on_demand));
+            assert_eq!(peers.ids().is_empty(), is_peer_on_demand);
+        }
     }
 
     #[tokio::test(start_paused = true)]

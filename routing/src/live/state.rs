@@ -2,19 +2,23 @@
 
 use crate::ReadIndex;
 use crate::engines::registry::PoolRegistry;
+use crate::engines::tenant::Tenant;
 use crate::identify::Identifier;
 use crate::journal::Journal;
 use crate::live::wire;
 use crate::outbox::{Outbox, encode};
+use crate::pick::{Candidate, Choice, Estimate, Progress, Request, RequestId, Wait};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prefixd_net::environment;
 use prefixd_net::keys::ClientId;
 use prefixd_proto::live::Synced;
 use prefixd_routing_protocols::live::update::Kind;
-use prefixd_routing_protocols::live::{self, Choose};
+use prefixd_routing_protocols::live::{self, Choose, ChooseInUse};
 use prost::Message;
+use std::num::NonZeroU64;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::Instant;
 
 /// The parts of a router that have live state.
@@ -28,15 +32,66 @@ pub(crate) struct LiveState {
     pub(crate) outbox: Outbox,
     /// When a node last had a predecessor that was still running.
     pub(crate) predecessor_at: Mutex<Option<Instant>>,
+    /// See [`crate::router::RouterConfig::is_on_demand`].
+    pub(crate) is_on_demand: bool,
+    /// True once a gateway has called Choose on any node.
+    pub(crate) is_choose_in_use: AtomicBool,
+}
+
+/// The replicas that a ledger has chosen for a request.
+pub(super) struct Decision {
+    pub(super) choice: Choice,
+    pub(super) estimates: Vec<Estimate>,
+    /// The request of an earlier call with the same gateway id, whose choice this is.
+    pub(super) repeats: Option<RequestId>,
+}
+
+/// Chooses in this node's ledger, unless the gateway has already got a choice for the request.
+pub(super) fn decide(
+    tenant: &Tenant,
+    request: &Request,
+    gateway_id: Option<NonZeroU64>,
+    candidates: &[Candidate],
+) -> Result<Option<Decision>, Wait> {
+    // The lock is held until the choice is recorded, so that only one of two concurrent calls is the first.
+    let mut repeats = gateway_id.map(|id| (id, tenant.repeats.lock()));
+    if let Some((gateway_id, repeats)) = &repeats
+        && let Some((first, choice)) = repeats.find(*gateway_id, candidates)
+    {
+        // The owner's late answer may follow the origin's own choice for the same call.
+        let repeats = Some(first).filter(|first| *first != request.id);
+        return Ok(Some(Decision { choice, estimates: Vec::new(), repeats }));
+    }
+    let Some((choice, estimates)) = tenant.admit(request, candidates)? else { return Ok(None) };
+    if let Some((gateway_id, repeats)) = &mut repeats
+        && let Some(assignment) = choice.assignment(request, candidates)
+    {
+        repeats.record(*gateway_id, &assignment);
+    }
+    Ok(Some(Decision { choice, estimates, repeats: None }))
 }
 
 impl LiveState {
+    /// Records that a gateway has called Choose, and tells the peers the first time.
+    pub(super) fn announce_choose(&self) {
+        if !self.is_choose_in_use.load(Ordering::Relaxed) && !self.is_choose_in_use.swap(true, Ordering::SeqCst) {
+            self.outbox.publish("", || self.choose_in_use(false));
+        }
+    }
+
+    fn choose_in_use(&self, begins_snapshot: bool) -> Kind {
+        Kind::ChooseInUse(ChooseInUse { begins_snapshot, is_on_demand: self.is_on_demand })
+    }
+
     /// Encodes this node's live state as updates. The blocks of conversations are omitted, because they are large and a
     /// node can recover them by tokenizing one turn.
     pub(super) async fn snapshot(self: Arc<Self>) -> Vec<Bytes> {
         environment::run_blocking(move || {
             let index = (self.index)();
             let mut updates = Vec::new();
+            if self.is_choose_in_use.load(Ordering::SeqCst) {
+                updates.push(encode("", self.choose_in_use(true)));
+            }
             for tenant in self.pools.tenants() {
                 let ledger = tenant.ledger.lock();
                 let histories = ledger.histories(index.now_us);
@@ -50,7 +105,7 @@ impl LiveState {
             }
             self.for_each_affinity(|tenant, kind| updates.push(encode(tenant, kind)));
             updates.extend(self.journal.comparisons().update().map(|kind| encode("", kind)));
-            updates.push(encode("", Kind::Synced(Synced { origin: self.origin, is_index_only: false })));
+            updates.push(encode("", Kind::Synced(Synced { origin: self.origin, is_index_only: self.is_on_demand })));
             updates
         })
         .await
@@ -77,14 +132,26 @@ impl LiveState {
         let tenant = || self.pools.tenant(tenant);
         let now_us = || (self.index)().now_us;
         match kind {
-            Kind::Assigned(assignment) => tenant()?.assign(wire::read_assignment(assignment)?),
+            Kind::Assigned(assignment) => {
+                let tenant = tenant()?;
+                let gateway_id = NonZeroU64::new(assignment.gateway_id);
+                let assignment = wire::read_assignment(assignment)?;
+                if let Some(gateway_id) = gateway_id {
+                    tenant.repeats.lock().record(gateway_id, &assignment);
+                }
+                tenant.assign(assignment);
+            }
             Kind::Open(open) => tenant()?.ledger.lock().restore(now_us(), wire::read_open_request(open)?),
             Kind::Reservation(reservation) => {
                 tenant()?.ledger.lock().restore_reservation(now_us(), wire::read_reservation(now_us(), reservation)?)
             }
             Kind::Progress(progress) => {
                 let (id, progress) = wire::read_progress(progress)?;
-                tenant()?.update(id, &progress);
+                let tenant = tenant()?;
+                if id.origin == self.origin && !matches!(progress, Progress::Tokenized(_)) {
+                    tenant.repeats.lock().record_takeover(id);
+                }
+                tenant.update(id, &progress);
             }
             Kind::History(history) => {
                 let (engine, history) = wire::read_history(history);
@@ -99,6 +166,7 @@ impl LiveState {
             Kind::Placements(placements) => self.identifier.hear_placements(&placements, now_us()),
             Kind::StoredResponse(response) => _ = tenant()?.responses.assign(&response.id, ClientId(response.client)),
             Kind::ResponseOwner(owner) => tenant()?.responses.remember(&owner.id, &owner.engine.into()),
+            Kind::ChooseInUse(_) => self.announce_choose(),
             Kind::PredecessorRuns(_) => *self.predecessor_at.lock() = Some(Instant::now()),
             Kind::Journal(entries) => self.journal.hear(entries),
             Kind::Waiting(json) => self.journal.hear_waiting(&json)?,
@@ -111,12 +179,13 @@ impl LiveState {
 
     /// Answers a request for a choice. A node that lacks the state of its peers declines.
     pub(super) fn answer(&self, request: &[u8], is_synced: bool) -> Bytes {
-        let Choose { tenant, request, candidates } = Choose::decode(request).unwrap_or_default();
+        let Choose { tenant, request, candidates, gateway_id } = Choose::decode(request).unwrap_or_default();
         let request = request.and_then(wire::read_request).unwrap_or_default();
         let candidates: Vec<_> = candidates.into_iter().map(wire::read_candidate).collect();
         let tenant = self.pools.tenant(&tenant).filter(|_| is_synced);
-        let choice = match tenant.map(|tenant| tenant.admit(&request, &candidates)) {
-            Some(Ok(Some((choice, estimates)))) => Some(live::Choice {
+        let choice = match tenant.map(|tenant| decide(&tenant, &request, NonZeroU64::new(gateway_id), &candidates)) {
+            Some(Ok(Some(Decision { choice, estimates, repeats }))) => Some(live::Choice {
+                repeats: repeats.map(wire::id),
                 estimates: estimates.into_iter().map(wire::estimate).collect(),
                 ..wire::choice(choice)
             }),

@@ -8,11 +8,18 @@ use crate::pick::{
 };
 use prefixd_routing_protocols::live as wire;
 use prefixd_routing_protocols::live::progress::Kind;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
-pub(super) fn choose(tenant: &str, own: &Request, candidates: &[Candidate]) -> wire::Choose {
+pub(super) fn choose(
+    tenant: &str,
+    own: &Request,
+    gateway_id: Option<NonZeroU64>,
+    candidates: &[Candidate],
+) -> wire::Choose {
+    let gateway_id = gateway_id.map_or(0, NonZeroU64::get);
     let candidates = candidates.iter().map(candidate).collect();
-    wire::Choose { tenant: tenant.to_owned(), request: Some(request(own)), candidates }
+    wire::Choose { tenant: tenant.to_owned(), request: Some(request(own)), candidates, gateway_id }
 }
 
 pub(super) fn choice(Choice { replica, prefill, uncached, pulls, waited_us }: Choice) -> wire::Choice {
@@ -28,6 +35,7 @@ pub(super) fn choice(Choice { replica, prefill, uncached, pulls, waited_us }: Ch
         refused: false,
         wait_cause: String::new(),
         estimates: Vec::new(),
+        repeats: None,
     }
 }
 
@@ -239,6 +247,7 @@ pub(super) fn assignment(assignment: &Assignment) -> wire::Assignment {
         request: Some(request(&assignment.request)),
         order: order(assignment.order).into(),
         pulls: assignment.pulls,
+        gateway_id: 0,
         engine,
         decoder,
         uncached,
@@ -306,11 +315,11 @@ pub(super) fn read_history(history: wire::History) -> (Arc<str>, History) {
     (engine.into(), History { sent_tokens, token_time_weight, token_time_product })
 }
 
-fn id(RequestId { origin, number }: RequestId) -> wire::RequestId {
+pub(super) fn id(RequestId { origin, number }: RequestId) -> wire::RequestId {
     wire::RequestId { origin, number }
 }
 
-fn read_id(wire::RequestId { origin, number }: wire::RequestId) -> RequestId {
+pub(super) fn read_id(wire::RequestId { origin, number }: wire::RequestId) -> RequestId {
     RequestId { origin, number }
 }
 

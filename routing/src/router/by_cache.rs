@@ -1,6 +1,7 @@
 //! Routes a request by the caches, in three steps: *identify* its prompt, *match* the prompt in the caches of the
 //! candidates, and *choose* among the candidates. The choice is then recorded for session affinity and for the journal.
 
+use crate::engines::pool::RegisteredModel;
 use crate::identify::blocks::BlockScheme;
 use crate::identify::{ESTIMATE_MARGIN, Identified, Need, PromptBlocks};
 use crate::journal::{Evidence, Outline};
@@ -9,7 +10,7 @@ use crate::request::prompt::{MAX_PROMPTS, Prompt, Sequence};
 use crate::router::Router;
 use crate::router::choose::Round;
 use crate::router::policy::session_hashes;
-use crate::router::request::Frontend;
+use crate::router::request::{Frontend, IndexLookup};
 use crate::router::resolve::Resolved;
 use crate::router::route::PromptRecords;
 use crate::router::select::{Candidates, Matches};
@@ -52,6 +53,11 @@ impl Router {
         let index = self.index();
         let matches = self.match_prompt(resolved, &identified, candidates, &index);
         let selection = self.choose_for_prompt(resolved, &identified, candidates, &matches, round).await?;
+        if let Some(call) = resolved.request.frontend.choose_call()
+            && let Some(model) = &candidates.model
+        {
+            call.lookup.get_or_init(|| identified.lookup(model));
+        }
         let records = self.record_choice(resolved, identified, candidates, &selection, index.now_us);
         Ok((selection, records))
     }
@@ -202,6 +208,20 @@ impl Router {
 }
 
 impl IdentifiedPrompt<'_> {
+    fn lookup(&self, model: &RegisteredModel) -> IndexLookup {
+        let known = &self.first_blocks;
+        let is_searched = self.has_cache_reports && self.prompt.reads_cache && self.found.sequences.len() == 1;
+        let is_exact = is_searched && known.is_exact && known.is_complete;
+        IndexLookup {
+            model: Arc::clone(&model.name),
+            scheme: Arc::clone(&model.scheme),
+            adapter: Arc::clone(&self.scheme.adapter),
+            hashes: if is_exact { Arc::clone(&known.blocks) } else { Arc::default() },
+            block_tokens: self.scheme.block_tokens,
+            lacks_tokens: self.has_cache_reports && self.lacks_tokens && self.prompt.previous_response_id.is_none(),
+        }
+    }
+
     /// The cache capacity that the prompt needs.
     fn cache_need(&self, resolved: &Resolved<'_>) -> Claim {
         let sequences = &self.found.sequences;
@@ -235,7 +255,7 @@ fn need_for_tokens(resolved: &Resolved<'_>, prompt: &Prompt, candidates: &Candid
     if round.is_repeated || !request.can_be_tokenized() || !candidates.all().any(|replica| replica.is_cache_known) {
         return Need::None;
     }
-    if matches!(request.frontend, Frontend::RouteApi) || request.is_dry_run {
+    if matches!(request.frontend, Frontend::RouteApi | Frontend::Choose(_)) || request.is_dry_run {
         return Need::Prediction;
     }
     let depends_on_caches = !round.policy.is_simple() && prompt.reads_cache && !candidates.is_choice_fixed();

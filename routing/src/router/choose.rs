@@ -70,7 +70,9 @@ impl Router {
             Box::pin(tenant.waking.wait_for_probes(tenant.inventory.engines(), &resolved.model)).await;
         }
         let chosen = self.wait_for_room(&mut resolved).await;
-        self.count_reason(request, reason_of(&chosen));
+        if !chosen.as_ref().is_ok_and(|route| route.assigned.is_repeat) {
+            self.count_reason(request, reason_of(&chosen));
+        }
         let route = chosen?;
         if request.is_dry_run {
             route.assigned.update(&Progress::Rejected);
@@ -165,7 +167,7 @@ impl Router {
     /// Chooses by the usual rules, or else by the last resort.
     async fn choose_or_guess(&self, resolved: &Resolved<'_>, round: Round) -> Result<Route, NoRoute> {
         match self.choose(resolved, round).await {
-            Ok(route) if resolved.request.is_dry_run => Ok(route),
+            Ok(route) if resolved.request.is_dry_run || route.assigned.is_repeat => Ok(route),
             Ok(route) => {
                 self.count_tokens(&route);
                 Ok(route)
@@ -242,7 +244,7 @@ impl Router {
             _ if reason.refusal_status().is_some() => return Err(reason.into()),
             Frontend::Proxy(_) => may_serve(tenant, pool.as_deref(), model)?,
             Frontend::Picker { .. } if has_pods => members(tenant, pool.as_deref(), request.subset)?.replicas,
-            Frontend::Picker { .. } | Frontend::RouteApi => return Err(reason.into()),
+            Frontend::Picker { .. } | Frontend::RouteApi | Frontend::Choose(_) => return Err(reason.into()),
         };
         replicas.retain(|replica| !request.excluded.contains(&replica.engine.id));
         if let Some(subset) = request.subset.filter(|_| request.is_proxied()) {
@@ -361,7 +363,8 @@ impl Router {
             _ => None,
         };
         let model = candidates.model.as_ref().map(|model| &*model.name).unwrap_or_default();
-        let chosen = self.live.choose(&candidates.tenant, model, &request, &described).await;
+        let gateway_id = resolved.request.frontend.choose_call().and_then(|call| call.gateway_id);
+        let chosen = self.live.choose(&candidates.tenant, model, &request, gateway_id, &described).await;
         let chosen = match chosen {
             Ok(chosen) => chosen,
             Err(wait) if wait.is_refused => return Err(Reason::Busy.into()),

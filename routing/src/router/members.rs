@@ -30,6 +30,11 @@ pub(super) fn members_for(tenant: &Tenant, pool: Option<&str>, request: &RouteRe
     find_members(tenant, pool, request.subset, request.is_for_gateway())
 }
 
+/// Like [`members`], but includes the replicas that only gateways can use.
+pub(super) fn members_for_gateways(tenant: &Tenant, pool: Option<&str>) -> Result<Members, Reason> {
+    find_members(tenant, pool, None, true)
+}
+
 /// Replicas for the URLs that a gateway allows, and that the node doesn't know. A gateway can't add to a pool of the
 /// settings.
 pub(super) fn unregistered_allowed(tenant: &Tenant, pool: Option<&str>, request: &RouteRequest<'_>) -> Replicas {

@@ -19,6 +19,7 @@ pub(crate) mod findings;
 #[cfg(test)]
 mod gateway_tests;
 mod members;
+mod model_engines;
 pub(crate) mod plan;
 mod policy;
 mod queued;
@@ -38,7 +39,7 @@ pub(crate) mod waiting;
 
 pub use demand::PoolDemand;
 pub use policy::ComparisonCommand;
-pub use request::PromptRequest;
+pub use request::{IndexLookup, PromptRequest};
 pub use waiting::AdmissionConfig;
 
 use crate::engines::config::EngineConfig;
@@ -85,6 +86,8 @@ pub struct RouterConfig {
     pub admission: AdmissionConfig,
     /// The access log.
     pub journal: JournalConfig,
+    /// True if the node has no setting of the router, and has started it only to answer Choose.
+    pub is_on_demand: bool,
 }
 
 /// Chooses engines.
@@ -124,6 +127,8 @@ impl Router {
             journal: Arc::clone(&journal),
             origin: environment::random(),
             predecessor_at: Mutex::default(),
+            is_on_demand: config.is_on_demand,
+            is_choose_in_use: config.is_on_demand.into(),
             index: Arc::clone(&index),
             pools: Arc::clone(&pools),
             identifier: Arc::clone(&identifier),

@@ -10,7 +10,8 @@ use prefixd_kinds::Kind;
 use prefixd_kinds::profile::Purpose;
 use prefixd_net::environment;
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::num::NonZeroU64;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
 use xxhash_rust::xxh3::Xxh3;
@@ -43,6 +44,8 @@ pub(crate) static NO_ENGINES: EngineIds = EngineIds::new();
 pub(crate) enum Frontend<'a> {
     /// The caller of `/v1/route` is answered at once, and chooses if the router can't.
     RouteApi,
+    /// The same for a caller of Choose.
+    Choose(&'a ChooseCall<'a>),
     /// The gateway chooses if the router can't, unless the pool is one of pods, for which it may have no load balancer.
     /// The picker is notified when the request begins to wait.
     Picker { began: &'a Notify, notes: Option<&'a Notes>, has_message_timeout: bool },
@@ -56,7 +59,7 @@ impl<'a> Frontend<'a> {
         match self {
             Self::Proxy(_) => true,
             Self::Picker { has_message_timeout, .. } => !has_message_timeout && waited < MAX_GATEWAY_WAIT,
-            Self::RouteApi => false,
+            Self::RouteApi | Self::Choose(_) => false,
         }
     }
 
@@ -65,9 +68,47 @@ impl<'a> Frontend<'a> {
         match self {
             Self::Proxy(notes) => Some(notes),
             Self::Picker { notes, .. } => notes,
-            Self::RouteApi => None,
+            Self::RouteApi | Self::Choose(_) => None,
         }
     }
+
+    /// The call, if the frontend is Choose.
+    pub(super) fn choose_call(self) -> Option<&'a ChooseCall<'a>> {
+        if let Self::Choose(call) = self { Some(call) } else { None }
+    }
+}
+
+/// What a caller of Choose sends besides a body, and what the router finds out for its answer.
+#[derive(Default)]
+pub(crate) struct ChooseCall<'a> {
+    /// The gateway's id of the request; `None` for a dry run.
+    pub(crate) gateway_id: Option<NonZeroU64>,
+    /// The model, unless the body alone names it.
+    pub(crate) model: &'a str,
+    /// Token ids in place of a body, and their cache salt.
+    pub(crate) token_ids: &'a [u32],
+    pub(crate) cache_salt: &'a str,
+    /// The model or adapter that was looked for.
+    pub(crate) resolved_model: OnceLock<String>,
+    /// Set if the prompt was matched against registered engines.
+    pub(crate) lookup: OnceLock<IndexLookup>,
+}
+
+/// The lookup of a prompt's first sequence in the index.
+#[derive(Debug)]
+pub struct IndexLookup {
+    /// The model in the index.
+    pub model: Arc<str>,
+    /// Hash scheme of its engines.
+    pub scheme: Arc<str>,
+    /// Adapter; empty for the base model.
+    pub adapter: Arc<str>,
+    /// Prefix hash of each block; empty unless all tokens are exact.
+    pub hashes: Arc<[u64]>,
+    /// Tokens of a block.
+    pub block_tokens: u32,
+    /// True if the engines report their caches, but the prompt couldn't be tokenized.
+    pub lacks_tokens: bool,
 }
 
 /// A client's request, as a frontend describes it.

@@ -14,7 +14,7 @@ use crate::engines::service::Service;
 use crate::engines::tenant::Tenant;
 use crate::request::body::MAX_MEMORY_WAIT;
 use crate::request::model_field::{find_model, model_in_query};
-use crate::request::parse::api_of_path;
+use crate::request::parse::{api_of_path, completion_of};
 use crate::request::prompt::{Api, Prompt};
 use crate::router::members::{engines_of, members, members_for, unregistered_allowed};
 use crate::router::request::RouteRequest;
@@ -66,12 +66,19 @@ impl<'a> Resolved<'a> {
     /// model.
     pub(super) async fn new(tenant: Arc<Tenant>, request: &'a RouteRequest<'a>) -> Self {
         let max_wait = if request.is_proxied() { MAX_MEMORY_WAIT } else { GATEWAY_MEMORY_WAIT };
-        let prompt = request.body.parse(request.path, max_wait).await;
+        let call = request.frontend.choose_call();
+        let prompt = match call.filter(|call| !call.token_ids.is_empty()) {
+            Some(call) => completion_of(call.model, call.cache_salt, call.token_ids).map(Arc::new),
+            None => request.body.parse(request.path, max_wait).await,
+        };
         let model = match &prompt {
             Some(prompt) => prompt.model.clone(),
             None if request.is_proxied() => model_of_other_request(&tenant, request).await,
-            None => String::new(),
+            None => call.map(|call| call.model.to_owned()).unwrap_or_default(),
         };
+        if let Some(call) = call {
+            call.resolved_model.get_or_init(|| model.clone());
+        }
         let is_key_doubtful = is_key_doubtful(&tenant, request, &model).await;
         let prompt = prompt.filter(|_| !is_key_doubtful);
         if let Some((notes, prompt)) = request.frontend.notes().zip(prompt.as_ref()) {

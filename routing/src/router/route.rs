@@ -90,6 +90,16 @@ pub(crate) struct RequestSummary {
     pub(crate) fingerprint: u64,
 }
 
+/// The headers that select a replica among the data-parallel ranks of its engine.
+pub(crate) fn rank_headers(replica: &Replica) -> Vec<(&'static str, String)> {
+    let mut headers = Vec::new();
+    if let Some(rank) = replica.rank.and_then(|rank| replica.engine.rank_in_request(rank)) {
+        headers.push((RANK_HEADER, rank.to_string()));
+        headers.extend(replica.engine.kind().profile().second_rank_header.map(|name| (name, rank.to_string())));
+    }
+    headers
+}
+
 /// Reason of an answer, with or without an engine.
 pub(crate) fn reason_of(route: &Result<Route, Reason>) -> Reason {
     match route {
@@ -158,11 +168,7 @@ impl Route {
 
     /// The headers that a replica of the route reads.
     pub(crate) fn engine_headers(&self, replica: &Replica) -> Vec<(&'static str, String)> {
-        let mut headers = Vec::new();
-        if let Some(rank) = replica.rank.and_then(|rank| replica.engine.rank_in_request(rank)) {
-            headers.push((RANK_HEADER, rank.to_string()));
-            headers.extend(replica.engine.kind().profile().second_rank_header.map(|name| (name, rank.to_string())));
-        }
+        let mut headers = rank_headers(replica);
         if let Some(priority) = self.priority
             && let Some(name) = replica.engine.kind().profile().priority_header
         {

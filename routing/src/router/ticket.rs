@@ -282,6 +282,25 @@ impl Ticket {
         self.close(false);
     }
 
+    /// Ends a request that its gateway no longer waits for, or no longer reports. The engine isn't at fault.
+    pub(crate) fn cancel(&mut self) {
+        if !matches!(self.state, State::Complete | State::Failed) {
+            self.assigned.update(&Progress::Ended);
+            self.leave();
+        }
+    }
+
+    /// Stops observing the request without ending it, because another ticket observes it.
+    pub(crate) fn leave(&mut self) {
+        self.state = State::Complete;
+        self.close(false);
+    }
+
+    /// See [`Assigned::is_taken_over`].
+    pub(crate) fn is_taken_over(&self) -> bool {
+        self.assigned.is_taken_over()
+    }
+
     /// Records the id under which the engine has stored the response.
     pub(crate) fn stored_response(&self, id: &str) {
         if self.state == State::Failed {

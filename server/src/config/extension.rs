@@ -8,7 +8,7 @@ use crate::config::table::SettingSpec;
 use prefixd_net::FlagFile;
 use std::time::Duration;
 
-/// The table of an extension's settings, and their rules. The extension runs only if one of its settings is given.
+/// The table of an extension's settings, and their rules. Unless one of them is given, only its chooser runs.
 #[derive(Debug)]
 pub struct ExtensionSettings {
     /// The settings, in the order of the help text. See [`crate::settings_table`].

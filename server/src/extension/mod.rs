@@ -2,31 +2,36 @@
 //! in here, so this crate doesn't depend on the router.
 //!
 //! An extension declares its settings in [`crate::config::extension`], is started with a
-//! [`Host`](crate::startup::host::Host), and is then called through [`Extension`]. Every call of the gRPC API also
-//! works without an extension.
+//! [`Host`](crate::startup::host::Host), and is then called through [`Extension`]. Without any of its settings, only
+//! its [`Chooser`] runs. Every call of the contract also works without an extension.
+
+mod chooser;
+
+pub use chooser::{Choice, ChoiceLookup, Chooser};
 
 use crate::config::Config;
 use crate::metrics::traffic::LastHour;
 use crate::overview::{Overview, Window};
-use crate::recent_lookups::RecentPrompt;
 use futures::future::BoxFuture;
-use prefixd_index::engine::ReplicaId;
 use prefixd_net::BoxError;
-use prefixd_net::links::{Frames, SharedState};
 use prefixd_proto::finding::Finding;
 use prefixd_proto::inferencecache::{LookupPdRouteRequest, LookupPdRouteResponse, LookupRouteRequest};
 use prefixd_raft::AdminExtension;
-use prometheus_client::registry::Registry;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+
+/// The parts of a started extension.
+pub struct Started {
+    /// Answers Choose.
+    pub chooser: Arc<dyn Chooser>,
+    /// `None` if none of the extension's settings is given.
+    pub extension: Option<Arc<dyn Extension>>,
+}
 
 /// A running extension. [`AdminExtension`] has its calls on the node port.
 pub trait Extension: AdminExtension {
     /// Returns the current problems of the extension.
     fn findings(&self) -> Vec<Finding>;
-
-    /// Adds the metrics of the extension to a registry.
-    fn register_metrics(&self, registry: &mut Registry);
 
     /// Returns the extension's traffic on this node, which overviews add to the lookups. Blocking.
     fn last_hour(&self) -> LastHour;
@@ -49,24 +54,14 @@ pub trait Extension: AdminExtension {
     /// Why the extension must not connect to this address.
     fn check_engine_address(&self, tenant: &str, address: &str) -> Result<(), BoxError>;
 
-    /// Returns the prompts that the extension has recently sent to a replica, for FindAncestors.
-    fn recent_prompts(&self, replica: &ReplicaId) -> Vec<RecentPrompt>;
-
     /// Returns the token ids of a lookup's `prompt_text`; `None` if the text can't be tokenized.
     fn token_ids<'a>(&'a self, lookup: &'a LookupRouteRequest, kind: PromptKind) -> BoxFuture<'a, Option<Vec<u32>>>;
-
-    /// Returns the state that the extension shares with other nodes. The initial state that it sends to a peer
-    /// must end with a `Synced` frame.
-    fn shared_state(&self) -> Arc<dyn SharedState>;
 
     /// Returns what the old and the new process of an upgrade must know of the extension.
     fn upgrade_status(&self) -> UpgradeStatus;
 
     /// Waits until the upgrade status may have changed since the previous call. Only one task may wait.
     fn upgrade_status_changed(&self) -> BoxFuture<'_, ()>;
-
-    /// Returns the shared state of this process and all its later updates, for its successor.
-    fn updates_for_successor(&self) -> Frames;
 
     /// Runs the steps of a reload that can fail, without changing the settings in use.
     ///

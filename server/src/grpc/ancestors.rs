@@ -8,7 +8,7 @@
 //! doesn't depend on the length of the prompts. While its tenant's budget allows, it also reads the newest lookups as a
 //! whole, to find aborted prefills, and the same content in the middle of another prompt.
 
-use crate::extension::Extension;
+use crate::extension::Chooser;
 use crate::recent_lookups::{History, Lookup, PromptEnd, RecentLookups, RecentPrompt};
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt};
@@ -66,7 +66,7 @@ impl NodeResult {
 pub struct AncestorSearch {
     node: Node,
     lookups: Arc<RecentLookups>,
-    extension: OnceLock<Weak<dyn Extension>>,
+    chooser: OnceLock<Weak<dyn Chooser>>,
     /// Held during a search, so that searches take at most one core.
     search_lock: Arc<Mutex<()>>,
     /// Time limit for calling a peer that doesn't answer status polls. After it, the search continues without the peer.
@@ -81,7 +81,7 @@ impl AncestorSearch {
         let search = Arc::new(Self {
             node,
             lookups,
-            extension: OnceLock::new(),
+            chooser: OnceLock::new(),
             search_lock: Arc::default(),
             silent_peer_timeout,
         });
@@ -101,8 +101,8 @@ impl AncestorSearch {
     }
 
     /// Includes the prompts of an extension in later searches. Only the first call has an effect.
-    pub(crate) fn set_extension(&self, extension: Weak<dyn Extension>) {
-        _ = self.extension.set(extension);
+    pub(crate) fn set_chooser(&self, chooser: Weak<dyn Chooser>) {
+        _ = self.chooser.set(chooser);
     }
 
     /// Returns the ancestors of each orphan. They are all empty if a running node doesn't finish its search, because
@@ -176,8 +176,8 @@ impl AncestorSearch {
         let mut history = history.lock_owned().await;
         let node_guard = Arc::clone(&self.search_lock).lock_owned().await;
         let lookups = Arc::clone(&self.lookups);
-        let extension = self.extension.get().and_then(Weak::upgrade);
-        let sent_prompts = extension.map(|extension| extension.recent_prompts(&registration.id)).unwrap_or_default();
+        let chooser = self.chooser.get().and_then(Weak::upgrade);
+        let sent_prompts = chooser.map(|chooser| chooser.recent_prompts(&registration.id)).unwrap_or_default();
         let search = move || {
             // The thread holds the locks, because it continues after a timeout.
             let _node_guard = node_guard;

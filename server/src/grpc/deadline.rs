@@ -32,6 +32,12 @@ impl LookupTimer {
         Self { started: Instant::now(), call_deadline: None }
     }
 
+    /// Returns the call's deadline, but at most `limit` after the start.
+    pub(super) fn call_deadline(&self, limit: Duration) -> Instant {
+        let latest = self.started + limit;
+        self.call_deadline.map_or(latest, |deadline| deadline.min(latest))
+    }
+
     /// Returns the earlier of the call's and the tenant's deadline.
     pub(super) fn deadline(&self, view: &View, tenant: &str) -> Option<Instant> {
         let tenant_timeout = view.lookup_timeout_ms(tenant).map(|ms| Duration::from_millis(ms.into()));

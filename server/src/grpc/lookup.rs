@@ -111,7 +111,9 @@ impl GrpcContext {
                 }
                 if !options.is_dry_run {
                     self.record_matches(request, answer);
-                    self.sample(view, request, answer.gate, now_us);
+                    if self.reporting.index_live.samples.try_claim() {
+                        self.sample(view, request, answer.gate, now_us);
+                    }
                 }
                 Ok(self.finish_lookup(view, request, Ok(answer), options))
             })
@@ -151,12 +153,15 @@ impl GrpcContext {
         self.reporting.index_live.samples.count_lookup(request.tenant, request.model, asked, matched);
     }
 
-    /// Adds a lookup to the [samples](crate::lookup_samples), if a sample is due.
-    fn sample<B: AsRef<[u8]>>(&self, view: &View, request: &LookupRequest<'_, B>, gate: Option<Gate>, now_us: u64) {
+    /// Adds a lookup to the [samples](crate::lookup_samples). The caller has claimed the sample.
+    pub(super) fn sample<B: AsRef<[u8]>>(
+        &self,
+        view: &View,
+        request: &LookupRequest<'_, B>,
+        gate: Option<Gate>,
+        now_us: u64,
+    ) {
         let samples = &self.reporting.index_live.samples;
-        if !samples.try_claim() {
-            return;
-        }
         let depths = view.depths(request, now_us, &self.rank);
         if !depths.replicas.is_empty() {
             self.metrics.lookups.record_gap_sample(&depths.replicas);
@@ -173,7 +178,7 @@ impl GrpcContext {
     }
 
     /// Returns the headers with the cluster id, the applied log index and the staleness of this node.
-    fn lookup_headers(&self, applied_index: u64) -> HeaderMap {
+    pub(super) fn lookup_headers(&self, applied_index: u64) -> HeaderMap {
         let sample = self.health.sample();
         let mut headers = HeaderMap::with_capacity(HEADER_CAPACITY);
         headers.insert(CLUSTER, sample.cluster_header.clone());

@@ -4,7 +4,8 @@ use crate::metrics::connections::CallKind;
 use prefixd_proto::node::call_outcomes::Kind as ResultKind;
 
 /// The services whose calls belong to a tenant.
-const TENANT_SERVICES: [&str; 2] = ["/inferencecache.v1alpha1.InferenceCache", "/prefixd.engine.v1.EngineReports"];
+const TENANT_SERVICES: [&str; 3] =
+    ["/inferencecache.v1alpha1.InferenceCache", "/prefixd.engine.v1.EngineReports", "/prefixd.gateway.v1.Gateway"];
 
 /// The method of a call. `Health` and `Reflection` each stand for all methods of their service.
 ///
@@ -24,6 +25,8 @@ pub(super) enum Method {
     Report,
     Heartbeat,
     FindAncestors,
+    Choose,
+    ReportProgress,
     #[strum(disabled)]
     Health,
     #[strum(disabled)]
@@ -48,22 +51,23 @@ impl Method {
         !matches!(self, Self::Health | Self::Reflection | Self::Unknown)
     }
 
-    /// True if a call gets a span. Background calls of sidecars aren't traced.
+    /// True if a call gets a span. Background calls of sidecars and gateways aren't traced.
     pub(super) fn is_traced(self) -> bool {
-        self.needs_token() && !matches!(self, Self::Heartbeat | Self::FindAncestors)
+        self.needs_token() && !matches!(self, Self::Heartbeat | Self::FindAncestors | Self::ReportProgress)
     }
 
     /// The label in the metric of results; `None` for the services that need no token.
     pub(super) fn result_kind(self) -> Option<ResultKind> {
         match self {
-            Self::LookupRoute | Self::LookupPDRoute => Some(ResultKind::Lookup),
+            Self::LookupRoute | Self::LookupPDRoute | Self::Choose => Some(ResultKind::Lookup),
             Self::ReportCacheState | Self::PublishEvent | Self::Register | Self::Report => Some(ResultKind::Report),
             Self::Heartbeat => Some(ResultKind::Heartbeat),
             Self::RenderTemplate
             | Self::GetCacheState
             | Self::StreamCacheEvents
             | Self::StreamMetrics
-            | Self::FindAncestors => Some(ResultKind::Other),
+            | Self::FindAncestors
+            | Self::ReportProgress => Some(ResultKind::Other),
             Self::Health | Self::Reflection | Self::Unknown => None,
         }
     }

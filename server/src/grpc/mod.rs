@@ -1,8 +1,8 @@
-//! The server of the public gRPC port: InferenceCache, EngineReports, health and reflection.
+//! The server of the public gRPC port: InferenceCache, EngineReports, Gateway, health and reflection.
 //!
-//! Every call passes through [`load_shedding`], and then reaches [`service`] or [`engine_reports`]. These modules apply
-//! deadlines and limits, and map errors to status codes. `prefixd-proto` validates the messages, and `prefixd-index`
-//! holds the state.
+//! Every call passes through [`load_shedding`], and then reaches [`service`], [`engine_reports`] or [`gateway`]. These
+//! modules apply deadlines and limits, and map errors to status codes. `prefixd-proto` validates the messages, and
+//! `prefixd-index` holds the state.
 
 mod ack_warning;
 pub mod ancestors;
@@ -15,6 +15,7 @@ mod drain;
 mod early_acks;
 pub mod engine_reports;
 mod event_stream;
+mod gateway;
 mod health;
 mod ingest;
 mod lfu_access_counts;
@@ -33,7 +34,7 @@ mod templates;
 
 use crate::auth::TenantTokens;
 use crate::config::{Config, FixedLimits};
-use crate::extension::Extension;
+use crate::extension::{Chooser, Extension};
 use crate::health::HealthSampler;
 use crate::metrics::Metrics;
 use crate::metrics::samples::MetricSamples;
@@ -50,6 +51,7 @@ use prefixd_net::port_runtime::PortRuntime;
 use prefixd_net::tls::{self, Connection, ConnectionLimiter, Incoming, PortTls};
 use prefixd_proto::engine::engine_reports_server::EngineReportsServer;
 use prefixd_proto::engines::MAX_REPORT_BYTES;
+use prefixd_proto::gateway::gateway_server::GatewayServer;
 use prefixd_proto::server::inference_cache_server::InferenceCacheServer;
 use prefixd_raft::{DefaultAck, Node};
 use prefixd_tokenizer::Tokenizers;
@@ -91,6 +93,7 @@ fn no_cluster_status() -> Status {
 /// State shared by all calls.
 pub struct GrpcContext {
     node: Node,
+    chooser: Option<Arc<dyn Chooser>>,
     extension: Option<Arc<dyn Extension>>,
     tokenizers: Arc<Tokenizers>,
     reporting: Arc<EngineReporting>,
@@ -117,6 +120,8 @@ pub struct GrpcContext {
 
 /// Parts of a node that the gRPC server uses.
 pub struct GrpcParts {
+    /// Answers Choose; `None` if the binary has no extension.
+    pub chooser: Option<Arc<dyn Chooser>>,
     /// The [extension](crate::extension) of the node, such as the router.
     pub extension: Option<Arc<dyn Extension>>,
     /// Tokenizes the texts of lookups, and has the threads that render templates.
@@ -134,7 +139,7 @@ pub struct GrpcParts {
 impl GrpcContext {
     /// Creates the state from the configuration of a node.
     pub fn new(config: &Config, parts: GrpcParts) -> Arc<Self> {
-        let GrpcParts { extension, tokenizers, reporting, registry, tenants, addresses } = parts;
+        let GrpcParts { chooser, extension, tokenizers, reporting, registry, tenants, addresses } = parts;
         let metrics = Arc::clone(&reporting.metrics);
         let settings = &config.settings;
         Arc::new(Self {
@@ -149,6 +154,7 @@ impl GrpcContext {
             node: reporting.node.clone(),
             health: Arc::clone(&reporting.health),
             ingest_ended: reporting.stopping.clone(),
+            chooser,
             extension,
             tokenizers,
             reporting,
@@ -209,6 +215,7 @@ fn anonymous_routes(health: HealthServer<impl Health>) -> Result<Routes, ServeEr
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
             .with_service_name("inferencecache.v1alpha1.InferenceCache")
             .with_service_name("prefixd.engine.v1.EngineReports")
+            .with_service_name("prefixd.gateway.v1.Gateway")
             .with_service_name("grpc.health.v1.Health")
     };
     let health = health.accept_compressed(CompressionEncoding::Gzip);
@@ -298,6 +305,9 @@ async fn serve_connections(
     let engine_reports = EngineReportsServer::new(engine_reports::EngineReportsService(context.clone()))
         .accept_compressed(CompressionEncoding::Gzip)
         .max_decoding_message_size(MAX_REPORT_BYTES);
+    let gateway = GatewayServer::new(gateway::GatewayService(context.clone()))
+        .accept_compressed(CompressionEncoding::Gzip)
+        .max_decoding_message_size(context.max_message_bytes);
     let server = Server::builder()
         .http2_keepalive_interval(Some(context.limits.grpc_keepalive_interval))
         .http2_keepalive_timeout(Some(context.limits.grpc_keepalive_timeout()))
@@ -309,7 +319,8 @@ async fn serve_connections(
         .layer(layer_fn(move |inner| load_shedding::LoadShedding { inner, context: Arc::clone(&context), group }))
         .add_routes(anonymous_routes)
         .add_service(service)
-        .add_service(engine_reports);
+        .add_service(engine_reports)
+        .add_service(gateway);
     let incoming = incoming.map_ok(|connection| connection.with_preface_timeout().closing_when_evicted());
     Ok(server.serve_with_incoming_shutdown(incoming, closing.cancelled_owned()).await?)
 }

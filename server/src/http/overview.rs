@@ -131,6 +131,7 @@ impl Overviews {
         activity.insert(status.node_id, NodeActivity::read(node, &self.metrics, extension_traffic));
         let (mut engines, engine_count) = node.replica_table(&ListReplicasRequest::default(), MAX_ENGINE_BYTES);
         engines.truncate(MAX_ENGINES);
+        let traffic = activity.last_hour();
         let overview = Overview {
             node: status.node_name,
             release: status.release,
@@ -141,6 +142,7 @@ impl Overviews {
                 next_step: summary.next_step().unwrap_or_default(),
             },
             findings: summary.findings().to_vec(),
+            notices: crate::overview::unused_index_notice(&traffic).into_iter().collect(),
             nodes: members.members.iter().map(|member| node_row(member, members.leader, &activity)).collect(),
             engines,
             engine_count,
@@ -150,7 +152,7 @@ impl Overviews {
             events,
             index_summary: activity.index_summary().expect("the activity includes this node"),
             quotas: node.view().tenants().into_iter().filter(|row| row.quota.is_some()).take(MAX_QUOTAS).collect(),
-            traffic: activity.last_hour(),
+            traffic,
         };
         let json = match &loaded.extension {
             Some(extension) => extension.encode_overview(overview, window),

@@ -1,4 +1,4 @@
-//! Lookup metrics by model, reason, gate and latency. Recording takes no lock, and allocates only for a new model.
+//! Lookup metrics by model, reason, gate and latency. LookupRoute takes no lock, and allocates only for a new model.
 //! Models that the index doesn't hold are counted under `other`, so that clients can't create series.
 //!
 //! A [`Gate`] is a condition for PREFIX_MATCH, and a *refusal* is a lookup that fails one.
@@ -7,8 +7,10 @@ use crate::advice::lookup::gate_label;
 use crate::metrics::family::{self, Buckets, counters_by, histograms};
 use crate::metrics::traffic::{LATENCY_BOUNDS, TrafficTotals};
 use crate::metrics::{MAX_LABEL_BYTES, MAX_LABEL_VALUES, OTHER};
+use parking_lot::Mutex;
 use prefixd_index::{Gate, Reason, ReplicaDepth};
 use prometheus_client::encoding::DescriptorEncoder;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -48,6 +50,11 @@ pub struct LookupCounters {
     other: ModelCounters,
     prompt_tokens: AtomicU64,
     matched_tokens: AtomicU64,
+    /// Calls of Choose, of which only the latency is recorded here.
+    choices: ModelCounters,
+    choices_without_tokens: AtomicU64,
+    /// Calls of Choose by the reason why they got no hint; `None` for those that got one.
+    choices_by_reason: Mutex<BTreeMap<Option<&'static str>, u64>>,
 }
 
 /// Counters of one model. [`Reason::ALL`] and [`Gate::ALL`] are in the order of their discriminants.
@@ -75,6 +82,10 @@ impl ModelCounters {
         if let Some(gate) = outcome.gate {
             self.refusals[gate as usize].fetch_add(1, Relaxed);
         }
+        self.record_latency(latency);
+    }
+
+    fn record_latency(&self, latency: Duration) {
         let seconds = latency.as_secs_f64();
         let bucket = LATENCY_BOUNDS.partition_point(|bound| *bound < seconds);
         self.calls_by_latency[bucket].fetch_add(1, Relaxed);
@@ -113,6 +124,17 @@ impl LookupCounters {
         counters.record(outcome, latency);
     }
 
+    /// Records a call of Choose.
+    pub(crate) fn record_choice(&self, latency: Duration, lacks_tokens: bool) {
+        self.choices.record_latency(latency);
+        self.choices_without_tokens.fetch_add(lacks_tokens.into(), Relaxed);
+    }
+
+    /// Counts a call of Choose among the lookups of the overview.
+    pub(crate) fn record_choice_reason(&self, without_hint: Option<&'static str>) {
+        *self.choices_by_reason.lock().entry(without_hint).or_default() += 1;
+    }
+
     /// Records the tokens of a prompt, and the tokens of its longest match. A negative count is taken as 0.
     pub fn record_tokens(&self, prompt: i32, matched: i32) {
         self.prompt_tokens.fetch_add(u64::try_from(prompt).unwrap_or(0), Relaxed);
@@ -125,9 +147,16 @@ impl LookupCounters {
         let mut totals = TrafficTotals {
             asked_tokens: self.prompt_tokens.load(Relaxed),
             matched_tokens: self.matched_tokens.load(Relaxed),
+            without_tokens: self.choices_without_tokens.load(Relaxed),
             ..TrafficTotals::default()
         };
-        for model in pinned.values().map(|model| &**model).chain([&self.other]) {
+        for (without_hint, calls) in self.choices_by_reason.lock().iter() {
+            totals.lookups += calls;
+            if let Some(reason) = without_hint {
+                totals.without_hint.insert(reason, *calls);
+            }
+        }
+        for model in pinned.values().map(|model| &**model).chain([&self.other, &self.choices]) {
             for (reason, Calls { without_scores, with_scores }) in Reason::ALL.into_iter().zip(&model.calls_by_reason) {
                 let calls = without_scores.load(Relaxed) + with_scores.load(Relaxed);
                 totals.lookups += calls;
@@ -166,8 +195,14 @@ impl LookupCounters {
     /// Encodes the counters that have no `model` label.
     fn encode_totals(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let tokens = [("asked", &self.prompt_tokens), ("matched", &self.matched_tokens)];
-        let help = "Prompt tokens of LookupRoute calls: all, and the most that a recommended replica has";
+        let help = "Prompt tokens of lookups: all, and the most that a recommended replica has";
         counters_by(encoder, "prefixd_lookup_prompt_tokens", help, "kind", tokens)?;
+
+        let help = "Duration of the Choose handler, without repeated calls";
+        histograms(encoder, "prefixd_choose_latency_seconds", help, [([], self.choices.buckets())])?;
+        let help = "Choose calls that couldn't use the index, because their prompt wasn't tokenized";
+        let without_tokens = [([], self.choices_without_tokens.load(Relaxed))];
+        family::counters(encoder, "prefixd_choose_without_tokens", help, without_tokens)?;
 
         let samples = [("complete", &self.complete_samples), ("gap", &self.samples_with_gap)];
         let help = "Sampled lookups of which a replica holds a block, by whether a missing block has ended a match";

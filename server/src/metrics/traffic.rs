@@ -32,11 +32,13 @@ pub struct TrafficTotals {
     pub engine_found_tokens: u64,
     /// Number of lookups, with or without a hint.
     pub lookups: u64,
+    /// Calls of Choose whose prompt couldn't be tokenized.
+    pub without_tokens: u64,
     /// Lookups without a hint (a recommended engine), by human-readable reason.
     pub without_hint: BTreeMap<&'static str, u64>,
     /// LookupRoute calls by reason code.
     pub reason_codes: BTreeMap<&'static str, u64>,
-    /// LookupRoute calls in each bucket of [`LATENCY_BOUNDS`], and above the last bound.
+    /// Calls of LookupRoute and Choose in each bucket of [`LATENCY_BOUNDS`], and above the last bound.
     pub latency: [u64; LATENCY_BOUNDS.len() + 1],
     /// Updates, heartbeats and events of producers.
     pub reports: u64,
@@ -46,7 +48,7 @@ pub struct TrafficTotals {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LastMinute {
-    /// LookupRoute calls per second.
+    /// Calls of LookupRoute and Choose per second.
     pub lookups_per_s: f64,
     /// Updates, heartbeats and events per second.
     pub reports_per_s: f64,
@@ -71,6 +73,8 @@ pub struct LastHour {
     pub engines_found: u64,
     /// Lookups in the whole hour.
     pub lookups: u64,
+    /// The part of `lookups` that were calls of Choose whose prompt couldn't be tokenized.
+    pub without_tokens: u64,
     /// Lookups without a hint by reason, the most frequent first.
     pub without_hint: Vec<ReasonCount>,
     /// LookupRoute calls by reason code, the most frequent first.
@@ -112,7 +116,7 @@ impl Sample {
             latency.push(rate(before, after));
         }
         LastMinute {
-            // This rate covers only LookupRoute calls, each of which is in exactly one bucket.
+            // This rate covers only LookupRoute and Choose, each of which is in exactly one bucket.
             lookups_per_s: latency.iter().sum(),
             reports_per_s: rate(self.totals.reports, end.totals.reports),
             latency,
@@ -172,6 +176,7 @@ fn last_hour(samples: &VecDeque<Sample>, now: &Sample) -> LastHour {
         engines_queried: now.totals.engine_queried_tokens.saturating_sub(first.engine_queried_tokens),
         engines_found: now.totals.engine_found_tokens.saturating_sub(first.engine_found_tokens),
         lookups: now.totals.lookups.saturating_sub(first.lookups),
+        without_tokens: now.totals.without_tokens.saturating_sub(first.without_tokens),
         without_hint: increases(&first.without_hint, &now.totals.without_hint),
         reason_codes: increases(&first.reason_codes, &now.totals.reason_codes),
         lookups_per_s: vec![None; missing],
@@ -251,6 +256,7 @@ impl LastHour {
             self.engines_found = other.engines_found;
         }
         self.lookups = self.lookups.saturating_add(other.lookups);
+        self.without_tokens = self.without_tokens.saturating_add(other.without_tokens);
         add_reasons(&mut self.without_hint, &other.without_hint);
         add_reasons(&mut self.reason_codes, &other.reason_codes);
     }
@@ -285,7 +291,7 @@ fn add_reasons(own: &mut Vec<ReasonCount>, other: &[ReasonCount]) {
 }
 
 impl Metrics {
-    /// True if a gateway has called LookupRoute.
+    /// True if a gateway has called LookupRoute or Choose.
     pub fn has_lookups(&self) -> bool {
         self.lookups.traffic().lookups > 0
     }

@@ -38,6 +38,9 @@ pub struct Overview {
     pub summary: SummaryText,
     /// All findings of this node, the worst first. `summary` describes the first.
     pub findings: Vec<Finding>,
+    /// Advice that doesn't change the status, in whole sentences.
+    #[serde(default)]
+    pub notices: Vec<String>,
     /// The members, sorted by name.
     pub nodes: Vec<NodeRow>,
     /// At most [`MAX_ENGINES`] replicas: failing ones first, and then the largest.
@@ -59,6 +62,17 @@ pub struct Overview {
     pub has_tokenizers: bool,
     /// Recent changes of nodes and engines, the newest first.
     pub events: Vec<Event>,
+}
+
+/// Says that the index is going unused, if most lookups are calls of Choose without tokens.
+pub(crate) fn unused_index_notice(traffic: &LastHour) -> Option<String> {
+    let LastHour { without_tokens, lookups, .. } = *traffic;
+    (without_tokens > lookups / 2).then(|| {
+        format!(
+            "The index is going unused: {without_tokens} of {lookups} requests in the last hour had no tokens, so only \
+             conversations stay with their engines. Give the nodes the model's tokenizer with --tokenizer-models-dir."
+        )
+    })
 }
 
 /// Status summary in whole sentences.
@@ -91,11 +105,11 @@ pub struct IndexSummary {
 /// Traffic of the last 30 to 60 seconds.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Rates {
-    /// LookupRoute calls per second.
+    /// Calls of LookupRoute and Choose per second.
     pub lookups_per_s: f64,
     /// Updates, heartbeats and events per second.
     pub reports_per_s: f64,
-    /// Median duration of the LookupRoute handler; null without lookups.
+    /// Median duration of their handlers; null without lookups.
     pub lookup_p50_us: Option<f64>,
     /// 99th percentile of that duration.
     pub lookup_p99_us: Option<f64>,

@@ -1,9 +1,9 @@
-//! What a starting node gives to its [`Extension`]: the running index service, the phases of the node's life, and the
+//! What a starting node gives to its [extension](crate::extension): the running index service, the phases of the node's life, and the
 //! owner of its tasks.
 
 use crate::config::Config;
 use crate::config::credentials::Credentials;
-use crate::extension::Extension;
+use crate::extension::Started;
 use crate::grpc::engine_reports::EngineReporting;
 use crate::health::HealthSampler;
 use crate::live::Restore;
@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// Starts an extension. A process calls it again if it takes its node back after a failed upgrade.
-pub type StartExtension = fn(Host<'_>) -> BoxFuture<'_, anyhow::Result<Arc<dyn Extension>>>;
+pub type StartExtension = fn(Host<'_>) -> BoxFuture<'_, anyhow::Result<Started>>;
 
 /// A node that has loaded its state, and doesn't serve its gRPC port yet.
 pub struct Host<'a> {

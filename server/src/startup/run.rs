@@ -10,7 +10,7 @@
 use crate::config::credentials::Credentials;
 use crate::config::paths::{check_data_dir, check_paths};
 use crate::config::{Config, ServeArgs, memory};
-use crate::extension::{Extension, UpgradeStatus};
+use crate::extension::{Chooser, Extension, Started, UpgradeStatus};
 use crate::health::HealthSampler;
 use crate::http;
 use crate::live::{LiveState, Restore};
@@ -75,6 +75,7 @@ pub struct RunningNode {
     /// The configuration in use, which each reload replaces.
     pub(super) current_config: Arc<ArcSwap<Config>>,
     pub(super) extension: Option<Arc<dyn Extension>>,
+    chooser: Option<Arc<dyn Chooser>>,
     pub(super) health: Arc<HealthSampler>,
     pub(super) lifecycle: Lifecycle,
     live: Arc<LiveState>,
@@ -128,7 +129,7 @@ impl RunningNode {
         let caught_up = restore.caught_up.clone();
         let restored = restore.restored.clone();
         let responses_ended = CancellationToken::new();
-        let extension = if let Some(start_extension) = start_extension {
+        let (chooser, extension) = if let Some(start_extension) = start_extension {
             let host = Host {
                 config,
                 index: &index,
@@ -140,33 +141,35 @@ impl RunningNode {
                 restore,
                 responding: responses_ended.clone().drop_guard(),
             };
-            Some(start_extension(host).await?)
+            let Started { chooser, extension } = start_extension(host).await?;
+            (Some(chooser), extension)
         } else {
             startup.spawn_until_closed(restore.run_without_extension());
             responses_ended.cancel();
-            None
+            (None, None)
         };
 
         // The remaining parts refer to the extension, so they start after it.
         let links = &startup.metrics.links;
-        let shared_state = extension.as_ref().map(|extension| extension.shared_state());
+        let shared_state = chooser.clone().map(Chooser::shared_state);
         let live = LiveState::register(Arc::clone(&index.reporting.index_live), shared_state, Arc::clone(links));
         startup.spawn_until_closed(Arc::clone(&live).run(Arc::clone(links), caught_up, restored));
         tokio::spawn(Arc::clone(&index.health).run(index.node.clone()));
-        if let Some(extension) = &extension {
-            index.reporting.ancestors.set_extension(Arc::downgrade(extension));
+        if let Some(chooser) = &chooser {
+            index.reporting.ancestors.set_chooser(Arc::downgrade(chooser));
         }
         startup.complete_admin_service(&index, kubernetes_failures, extension.as_ref());
         let stopping = &startup.lifecycle.stopping;
         let current_config = Reloader::start(config, &index, extension.clone(), &startup.metrics, stopping)?;
 
         // From here on, the HTTP servers answer all their paths.
-        loaded.get_or_init(|| startup.loaded_node(&index, extension.clone()));
-        startup.serve_grpc(listeners.grpc, &listeners.bound, &index, extension.clone())?;
+        loaded.get_or_init(|| startup.loaded_node(&index, chooser.as_deref(), extension.clone()));
+        startup.serve_grpc(listeners.grpc, &listeners.bound, &index, chooser.clone(), extension.clone())?;
         Ok(Self {
             node: index.node,
             current_config,
             extension,
+            chooser,
             health: index.health,
             lifecycle: startup.lifecycle,
             live,
@@ -196,7 +199,7 @@ impl RunningNode {
 
     /// Returns the live state of this process and all its later updates, for its successor.
     pub(super) fn updates_for_successor(&self) -> Frames {
-        self.live.updates_for_successor(self.extension.as_deref().map(Extension::updates_for_successor))
+        self.live.updates_for_successor(self.chooser.as_deref().map(Chooser::updates_for_successor))
     }
 
     /// Waits until one of the servers ends, which happens only after a failure.

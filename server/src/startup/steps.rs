@@ -5,7 +5,7 @@ use crate::advice::engines;
 use crate::advice::traffic::Traffic;
 use crate::config::credentials::Credentials;
 use crate::config::{Config, memory};
-use crate::extension::Extension;
+use crate::extension::{Chooser, Extension};
 use crate::grpc::ancestors::AncestorSearch;
 use crate::grpc::engine_reports::EngineReporting;
 use crate::health::HealthSampler;
@@ -217,21 +217,26 @@ impl<'a> Startup<'a> {
     }
 
     /// Returns the parts that the HTTP servers need to serve all their paths.
-    pub(super) fn loaded_node(&self, index: &IndexService, extension: Option<Arc<dyn Extension>>) -> LoadedNode {
+    pub(super) fn loaded_node(
+        &self,
+        index: &IndexService,
+        chooser: Option<&dyn Chooser>,
+        extension: Option<Arc<dyn Extension>>,
+    ) -> LoadedNode {
         LoadedNode {
             node: index.node.clone(),
             health: Arc::clone(&index.health),
-            registry: self.registry(&index.node, extension.as_deref()),
+            registry: self.registry(&index.node, chooser),
             tokenizers: Arc::clone(&index.tokenizers),
             extension,
         }
     }
 
     /// Returns the metrics of the index service and of the extension.
-    fn registry(&self, node: &Node, extension: Option<&dyn Extension>) -> Registry {
+    fn registry(&self, node: &Node, chooser: Option<&dyn Chooser>) -> Registry {
         let mut registry = metrics::registry(Arc::clone(&self.metrics), node.clone(), Arc::clone(&self.credentials));
-        if let Some(extension) = extension {
-            extension.register_metrics(&mut registry);
+        if let Some(chooser) = chooser {
+            chooser.register_metrics(&mut registry);
         }
         registry
     }
@@ -242,10 +247,12 @@ impl<'a> Startup<'a> {
         port: TcpListener,
         bound: &BoundAddrs,
         index: &IndexService,
+        chooser: Option<Arc<dyn Chooser>>,
         extension: Option<Arc<dyn Extension>>,
     ) -> anyhow::Result<()> {
         let parts = grpc::GrpcParts {
-            registry: self.registry(&index.node, extension.as_deref()),
+            registry: self.registry(&index.node, chooser.as_deref()),
+            chooser,
             extension,
             tokenizers: Arc::clone(&index.tokenizers),
             reporting: Arc::clone(&index.reporting),

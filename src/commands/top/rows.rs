@@ -109,10 +109,11 @@ fn lookups(overview: &RouterOverview) -> String {
     text
 }
 
-/// One line for each finding that the status summary doesn't describe.
+/// One line for each finding that the status summary doesn't describe, and for each notice.
 pub(super) fn further_findings(overview: &RouterOverview) -> Vec<String> {
     let further = overview.index.findings.iter().skip(1);
-    further.map(|finding| format!("Also: {}", table::escape(&finding.to_string()))).collect()
+    let findings = further.map(|finding| format!("Also: {}", table::escape(&finding.to_string())));
+    findings.chain(overview.index.notices.iter().map(|notice| format!("Note: {}", table::escape(notice)))).collect()
 }
 
 /// The whole overview as text.

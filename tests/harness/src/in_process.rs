@@ -56,7 +56,7 @@ impl Server {
         Self::launch(flags, FixedLimits::default(), None).await
     }
 
-    /// Starts a node without waiting until it is ready. The extension runs if `flags` has one of its settings.
+    /// Starts a node without waiting until it is ready. Without its settings, the extension starts on demand.
     pub async fn launch(flags: &[(&str, &str)], limits: FixedLimits, extension: Option<NodeExtension>) -> Self {
         prefixd_server::startup::process::raise_file_limit();
         let dir = tempfile::tempdir().unwrap();
@@ -78,7 +78,7 @@ impl Server {
         config.limits = limits;
         let ports = Listeners::bind(&config).unwrap();
         let bound = ports.bound.clone();
-        let start_extension = extension.filter(|_| config.extension.is_some()).map(|extension| extension.start);
+        let start_extension = extension.map(|extension| extension.start);
         Self { running: RunningNode::start(&config, ports, start_extension).await.unwrap(), bound, _dir: dir }
     }
 

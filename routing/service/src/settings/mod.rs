@@ -1,5 +1,5 @@
-//! The settings of the router. A node runs a router only if one of them is given. To add a setting, see `table`;
-//! rules between settings are in `validate`.
+//! The settings of the router. Unless one of them is given, the router only answers Choose. To add a setting, see
+//! `table`; rules between settings are in `validate`.
 
 mod parse;
 mod table;

@@ -155,6 +155,7 @@ function show(received) {
   $("sign-in").hidden = true;
   $("updated").textContent = `${overview.node}, release ${overview.release}`;
   showSummary(overview.verdict, overview.findings.slice(1));
+  update("notices", ...overview.notices.map((notice) => element("p", { className: "card" }, notice)));
   showIndex(overview);
   extension?.show(overview);
   showEvents(overview.events);

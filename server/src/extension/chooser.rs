@@ -1,0 +1,66 @@
+//! The part of an extension that runs without any of its settings: it answers the service `prefixd.gateway.v1.Gateway`.
+
+use crate::recent_lookups::RecentPrompt;
+use futures::future::BoxFuture;
+use prefixd_index::engine::ReplicaId;
+use prefixd_net::links::{Frames, SharedState};
+use prefixd_proto::gateway::{ChooseRequest, ChooseResponse, ReportProgressRequest};
+use prometheus_client::registry::Registry;
+use std::sync::Arc;
+use tonic::Status;
+
+/// Chooses engines for gateways, together with the choosers of the other nodes. The gRPC port has authorized and
+/// validated each request.
+pub trait Chooser: Send + Sync {
+    /// Answers Choose. A dry run is neither counted nor remembered.
+    ///
+    /// # Errors
+    /// Another node should answer.
+    fn choose(&self, request: ChooseRequest, is_dry_run: bool) -> BoxFuture<'_, Result<Choice, Status>>;
+
+    /// Answers ReportProgress.
+    fn report_progress(&self, request: &ReportProgressRequest);
+
+    /// Adds the metrics of the extension to a registry.
+    fn register_metrics(&self, registry: &mut Registry);
+
+    /// Returns the prompts that the extension has recently sent to a replica, for FindAncestors.
+    fn recent_prompts(&self, replica: &ReplicaId) -> Vec<RecentPrompt>;
+
+    /// Returns the state that the extension shares with other nodes. The initial state that it sends to a peer
+    /// must end with a `Synced` frame.
+    fn shared_state(self: Arc<Self>) -> Arc<dyn SharedState>;
+
+    /// Returns the shared state of this process and all its later updates, for its successor.
+    fn updates_for_successor(&self) -> Frames;
+}
+
+/// The result of Choose.
+#[derive(Debug)]
+pub struct Choice {
+    /// The answer.
+    pub response: ChooseResponse,
+    /// `None` if the call isn't counted: it is a dry run, or repeats another call.
+    pub lookup: Option<ChoiceLookup>,
+}
+
+/// The lookup in the index behind a choice, for the hit rates and the findings about the traffic.
+#[derive(Debug, Default)]
+pub struct ChoiceLookup {
+    /// The model in the index; that of the request if no engine was found.
+    pub model: String,
+    /// Hash scheme of the model's engines; empty if the index wasn't searched.
+    pub scheme: Arc<str>,
+    /// Adapter; empty for the base model.
+    pub adapter: Arc<str>,
+    /// Prefix hash of each block; empty unless the tokens are exact.
+    pub hashes: Arc<[u64]>,
+    /// Tokens of a block.
+    pub block_tokens: u32,
+    /// True if the body has a prompt, whose length is known or estimated.
+    pub has_prompt: bool,
+    /// True if the engines report their caches, but the prompt couldn't be tokenized.
+    pub lacks_tokens: bool,
+    /// Why the engine wasn't chosen for its cache, for people; `None` if it was.
+    pub without_hint: Option<&'static str>,
+}

@@ -15,7 +15,10 @@ const JSON_MESSAGES: &[&str] = &["StatusResponse", "MemberStatus", "PoolPolicy",
 fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     let mut descriptors = codegen::parse(FILES, &["proto"])?;
-    std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
+    // No other file imports the gateway's API, but reflection must describe it.
+    let mut described = descriptors.clone();
+    described.file.extend(codegen::parse(&["prefixd/gateway/v1/gateway.proto"], &["proto"])?.file);
+    std::fs::write(out.join("descriptors.bin"), described.encode_to_vec())?;
     let tonic = tonic_prost_build::configure()
         .extern_path(".inferencecache.v1alpha1", "::prefixd_api::inferencecache")
         .extern_path(".prefixd.engine.v1", "::prefixd_api::engine");

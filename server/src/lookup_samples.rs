@@ -95,6 +95,11 @@ impl Sample {
             was_indexed: false,
         }
     }
+
+    /// True for a call of Choose that has found no engine, and therefore no hash scheme.
+    pub(crate) fn is_without_engine(&self) -> bool {
+        self.names.scheme.is_empty() && matches!(self.gate, Some(Gate::UnknownTenant | Gate::UnknownModel))
+    }
 }
 
 /// Prompt tokens of one model in some time.

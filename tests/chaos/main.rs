@@ -8,6 +8,7 @@ mod accuracy;
 mod address_change;
 mod backup_restore;
 mod bootstrap;
+mod choose;
 mod clock_skew;
 mod comparison;
 mod conversion_crashes;

@@ -72,6 +72,10 @@ impl Traffic {
         self.update_from_index(view, now_us);
         let moved_models = self.moved_models(view, now_us);
 
+        let mut reported_models = HashSet::new();
+        if self.samples.iter().any(Sample::is_without_engine) {
+            reported_models.extend(self.ever_reported.iter().map(|names| (&names.tenant, &names.model)));
+        }
         let mut unknown = Vec::new();
         let mut models = BTreeMap::new();
         for sample in &self.samples {
@@ -80,7 +84,7 @@ impl Traffic {
             if self.ever_reported.contains(&sample.names) && !has_moved {
                 let empty = ModelSamples { tenant, model, samples: Vec::new() };
                 models.entry((tenant, model)).or_insert(empty).samples.push(sample);
-            } else {
+            } else if has_moved || !sample.is_without_engine() || !reported_models.contains(&(tenant, model)) {
                 unknown.push(&sample.names);
             }
         }

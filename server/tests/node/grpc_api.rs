@@ -106,6 +106,17 @@ async fn serves_health_and_reflection() {
     let mut responses = client.server_reflection_info(tokio_stream::iter([request])).await.unwrap().into_inner();
     let listed = format!("{:?}", responses.next().await.unwrap().unwrap());
     assert!(listed.contains("inferencecache.v1alpha1.InferenceCache") && listed.contains("grpc.health.v1"), "{listed}");
+
+    let request = reflection::ServerReflectionRequest {
+        message_request: Some(MessageRequest::FileContainingSymbol("prefixd.gateway.v1.Gateway".into())),
+        ..Default::default()
+    };
+    let mut responses = client.server_reflection_info(tokio_stream::iter([request])).await.unwrap().into_inner();
+    let described = format!("{:?}", responses.next().await.unwrap().unwrap());
+    assert!(
+        listed.contains("prefixd.gateway.v1.Gateway") && described.contains("FileDescriptorResponse"),
+        "{described}"
+    );
     server.stop().await;
 }
 

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
 mod advice;
+mod choose;
 mod conversations;
 mod full_duplex;
 mod gateway;

@@ -1,0 +1,335 @@
+//! Choose and ReportProgress on the gRPC port. Unless a test says otherwise, the node has no setting of the router.
+
+use super::gateway::{engine, register};
+use super::*;
+use futures::future::join_all;
+use prefixd_index::fingerprint;
+use prefixd_proto::DRY_RUN_HEADER;
+use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
+use prefixd_proto::engine::{FindAncestorsRequest, Orphan};
+use prefixd_proto::gateway::gateway_client::GatewayClient;
+use prefixd_proto::gateway::progress::Event;
+use prefixd_proto::gateway::{ChooseRequest, ChooseResponse, Progress, ReportProgressRequest};
+use prefixd_test_support::model::{BEGIN, END, write_model};
+use prefixd_test_support::stub_engine::StubEngine;
+use serde_json::{Value, json};
+use std::io::ErrorKind;
+use std::net::TcpListener;
+use tonic::{Code, Request};
+
+const CHAT: &str = "/v1/chat/completions";
+const ASKED: &str = "prefixd_lookup_prompt_tokens_total{kind=\"asked\"}";
+const MATCHED: &str = "prefixd_lookup_prompt_tokens_total{kind=\"matched\"}";
+
+/// A node with the engines `a` and `b`, which accept no connection. `a` has the chat whose message is [`text`].
+struct Fleet {
+    server: Server,
+    engines: [TcpListener; 2],
+}
+
+impl Fleet {
+    async fn start(flags: &[(&str, &str)]) -> Self {
+        let server = start_node(flags).await;
+        let engines = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        for (name, listener) in ["a", "b"].into_iter().zip(&engines) {
+            listener.set_nonblocking(true).unwrap();
+            let cached = if name == "a" { tokens() } else { Vec::new() };
+            register(&server, engine(name, &listener.local_addr().unwrap().to_string()), &cached).await;
+        }
+        Self { server, engines }
+    }
+
+    async fn choose(&self, request: ChooseRequest) -> ChooseResponse {
+        GatewayClient::new(self.server.channel().await).choose(request).await.unwrap().into_inner()
+    }
+
+    async fn report(&self, request_id: u64, event: Event, response_id: &str) {
+        let progress = Progress { request_id, event: event.into(), status: 0, response_id: response_id.into() };
+        let request = ReportProgressRequest { tenant_id: "t".into(), progress: vec![progress] };
+        GatewayClient::new(self.server.channel().await).report_progress(request).await.unwrap();
+    }
+
+    async fn responses(&self, outcome: &str) -> Option<f64> {
+        self.server.metric(&format!("prefixd_route_responses_total{{outcome=\"{outcome}\"}}")).await
+    }
+
+    async fn stop(self) {
+        self.server.stop().await;
+        for listener in self.engines {
+            assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock, "the node contacted an engine");
+        }
+    }
+}
+
+fn text() -> String {
+    (0..80).map(|number| format!("w{number} ")).collect()
+}
+
+fn tokens() -> Vec<u32> {
+    [BEGIN].into_iter().chain(0..80).chain([END]).collect()
+}
+
+fn new_request() -> ChooseRequest {
+    ChooseRequest { tenant_id: "t".into(), request_id: rand::random::<u64>() | 1, ..Default::default() }
+}
+
+fn of_body(path: &str, body: &Value) -> ChooseRequest {
+    ChooseRequest { path: path.into(), body: body.to_string().into(), ..new_request() }
+}
+
+fn of_tokens(token_ids: Vec<u32>) -> ChooseRequest {
+    ChooseRequest { model: "m".into(), token_ids, ..new_request() }
+}
+
+fn chat(model: &str, text: &str) -> Value {
+    json!({"model": model, "messages": [{"role": "user", "content": text}]})
+}
+
+fn replica(response: &ChooseResponse) -> &str {
+    response.engine.as_ref().map_or("", |engine| &engine.replica_id)
+}
+
+#[tokio::test]
+async fn the_first_call_gets_an_exact_answer_and_the_nodes_tokenizer_serves_all_apis() {
+    let dir = tempfile::tempdir().unwrap();
+    write_model(&dir.path().join("m"));
+    let fleet = Fleet::start(&[("tokenizer_models_dir", dir.path().to_str().unwrap())]).await;
+    let requests = [
+        of_body(CHAT, &chat("m", &text())),
+        of_body("/v1/completions", &json!({"model": "m", "prompt": format!("begin {} end", text())})),
+        of_body("/v1/responses", &json!({"model": "m", "input": text()})),
+        of_body("/v1/messages", &chat("m", &text())),
+        of_tokens(tokens()),
+        ChooseRequest { model: "m".into(), ..of_body(CHAT, &chat("alias", &text())) },
+    ];
+    for request in requests {
+        let response = fleet.choose(request.clone()).await;
+        let found = (replica(&response), &*response.reason, response.prompt_tokens, response.cached_tokens);
+        assert_eq!((found, response.is_exact), (("a", "cached_prefix", 82, 80), true), "{request:?}");
+        assert_eq!(response.engine.unwrap().url, format!("http://{}", fleet.engines[0].local_addr().unwrap()));
+        fleet.report(request.request_id, Event::Completed, "").await;
+    }
+    assert_eq!(fleet.responses("ok").await, Some(6.0));
+    assert_eq!((fleet.server.metric(ASKED).await, fleet.server.metric(MATCHED).await), (Some(492.0), Some(480.0)));
+    let overview = overview(&fleet.server).await.index;
+    assert_eq!((overview.traffic.lookups, overview.traffic.matched.iter().sum()), (6, 480_u64));
+    assert_eq!((&*overview.summary.level, overview.has_lookups, overview.notices), ("ok", true, vec![]));
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn a_call_names_its_adapter_its_salt_and_its_engines() {
+    let fleet = Fleet::start(&[]).await;
+    let names = |name: &str| vec![name.to_owned()];
+    let address_of_b = fleet.engines[1].local_addr().unwrap().to_string();
+    // (request, reason, replica if only one is right)
+    let rows = [
+        (ChooseRequest { model: "sql".into(), ..of_tokens(tokens()) }, "load", None),
+        (ChooseRequest { cache_salt: "salt".into(), ..of_tokens(tokens()) }, "load", None),
+        (ChooseRequest { excluded_engines: names("a"), ..of_tokens(tokens()) }, "load", Some("b")),
+        (ChooseRequest { allowed_engines: names(&address_of_b), ..of_tokens(vec![7; 9]) }, "load", Some("b")),
+        (ChooseRequest { path: CHAT.into(), body: "{".into(), ..new_request() }, "unknown_body", None),
+        (ChooseRequest { model: "m".into(), body: "not JSON".into(), ..new_request() }, "unknown_body", None),
+        (of_body(CHAT, &chat("other", "hi")), "unknown_model", Some("")),
+        (ChooseRequest { pool: "canary".into(), ..of_tokens(tokens()) }, "unknown_pool", Some("")),
+        (ChooseRequest { tenant_id: "other".into(), ..of_tokens(tokens()) }, "no_engine", Some("")),
+    ];
+    for (request, reason, expected) in rows {
+        let response = fleet.choose(request.clone()).await;
+        assert_eq!(response.reason, reason, "{request:?}");
+        assert_eq!(replica(&response), expected.unwrap_or(replica(&response)), "{request:?}");
+        assert_eq!(response.engine.is_none(), expected == Some(""), "{request:?}");
+    }
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn the_engines_of_a_model_are_sent_whenever_they_have_changed() {
+    let fleet = Fleet::start(&[]).await;
+    let first = fleet.choose(ChooseRequest { excluded_engines: vec!["a".into()], ..of_tokens(tokens()) }).await;
+    assert_eq!(first.engines.len(), 2);
+    let knowing = || ChooseRequest { known_engines_version: first.engines_version, ..of_tokens(tokens()) };
+    let second = fleet.choose(knowing()).await;
+    assert_eq!((second.engines_version, second.engines.len()), (first.engines_version, 0));
+    register(&fleet.server, engine("c", "127.0.0.1:9"), &[]).await;
+    wait_until("the new engine is listed", async || fleet.choose(knowing()).await.engines.len() == 3).await;
+    assert_eq!(fleet.choose(of_body(CHAT, &chat("other", "hi"))).await.engines_version, 0);
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn refuses_invalid_fields() {
+    let fleet = Fleet::start(&[]).await;
+    let mut client = GatewayClient::new(fleet.server.channel().await);
+    let valid = || of_tokens(tokens());
+    let long = "x".repeat(1_025);
+    let requests = [
+        ChooseRequest { request_id: 0, ..valid() },
+        ChooseRequest { tenant_id: String::new(), ..valid() },
+        ChooseRequest { model: String::new(), ..valid() },
+        ChooseRequest { body: "{}".into(), ..valid() },
+        ChooseRequest { model: long.clone(), ..valid() },
+        ChooseRequest { excluded_engines: vec![long.clone()], ..valid() },
+        ChooseRequest { allowed_engines: vec![String::new(); 4_097], ..valid() },
+        of_tokens(vec![1; (1 << 20) + 1]),
+    ];
+    for (number, request) in requests.into_iter().enumerate() {
+        assert_eq!(client.choose(request).await.unwrap_err().code(), Code::InvalidArgument, "{number}");
+    }
+    for progress in [vec![Progress::default(); 4_097], vec![Progress { response_id: long, ..Progress::default() }]] {
+        let request = ReportProgressRequest { tenant_id: "t".into(), progress };
+        assert_eq!(client.report_progress(request).await.unwrap_err().code(), Code::InvalidArgument);
+    }
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn a_request_counts_once_and_a_dry_run_not_at_all() {
+    // A router with settings has its own counters for the overview.
+    for flags in [&[][..], &[("engine_networks", "none")]] {
+        let fleet = Fleet::start(flags).await;
+        if !flags.is_empty() {
+            register(&fleet.server, wire::RegisteredReplica { address: String::new(), ..engine("c", "") }, &[]).await;
+        }
+        let mut dry_run = Request::new(of_tokens(tokens()));
+        dry_run.metadata_mut().insert(DRY_RUN_HEADER, "1".parse().unwrap());
+        let answer = GatewayClient::new(fleet.server.channel().await).choose(dry_run).await.unwrap();
+        assert!(answer.get_ref().engine.is_some() && answer.metadata().contains_key("x-prefixd-stale-ms"));
+
+        let request = of_tokens((0..5_000).collect());
+        let answers = join_all((0..8).map(|_| fleet.choose(request.clone()))).await;
+        assert!(answers.iter().all(|answer| answer.engine.is_some() && answer.engine == answers[0].engine));
+        for _ in 0..2 {
+            fleet.report(request.request_id, Event::Completed, "").await;
+        }
+        let asked = fleet.server.metric("prefixd_route_prompt_tokens_total{kind=\"asked\"}").await;
+        assert_eq!((asked, fleet.responses("ok").await), (Some(5_000.0), Some(1.0)));
+        let overview = overview(&fleet.server).await.index;
+        assert_eq!((overview.traffic.lookups, overview.traffic.asked.iter().sum()), (1, 5_000_u64));
+        assert!(overview.findings.iter().all(|finding| finding.code.name != "no_frontend"));
+        fleet.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn without_tokens_conversations_stay_and_the_overview_says_what_to_set() {
+    let fleet = Fleet::start(&[]).await;
+    for number in 0..12 {
+        let mut body = chat("m", &format!("{number} {}", text().repeat(10)));
+        let first = of_body(CHAT, &body);
+        let home = fleet.choose(first.clone()).await;
+        fleet.report(first.request_id, Event::Completed, "").await;
+        let turn = [json!({"role": "assistant", "content": "Yes"}), json!({"role": "user", "content": "More"})];
+        body["messages"].as_array_mut().unwrap().extend(turn);
+        let second = of_body(CHAT, &body);
+        let later = fleet.choose(second.clone()).await;
+        fleet.report(second.request_id, Event::Completed, "").await;
+        assert_eq!((replica(&later), &*later.reason, later.is_exact), (replica(&home), "conversation", false));
+    }
+    let overview = overview(&fleet.server).await.index;
+    assert_eq!(overview.summary.level, "ok");
+    assert!(overview.notices[0].contains("24 of 24") && overview.notices[0].contains("--tokenizer-models-dir"));
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn a_stored_response_is_continued_on_its_engine() {
+    let fleet = Fleet::start(&[]).await;
+    let body = json!({"model": "m", "input": "hi"});
+    let first = ChooseRequest { excluded_engines: vec!["a".into()], ..of_body("/v1/responses", &body) };
+    fleet.choose(first.clone()).await;
+    fleet.report(first.request_id, Event::Completed, "resp_1").await;
+    let body = json!({"model": "m", "input": "more", "previous_response_id": "resp_1"});
+    let second = fleet.choose(of_body("/v1/responses", &body)).await;
+    assert_eq!((replica(&second), &*second.reason), ("b", "stored_response"));
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn the_other_calls_answer_the_same_after_the_first_choice() {
+    let fleet = Fleet::start(&[]).await;
+    let answers = async || {
+        let mut client = fleet.server.client().await;
+        let request = wire::LookupPdRouteRequest {
+            tenant_id: "t".into(),
+            model_id: "m".into(),
+            token_ids: tokens(),
+            ..Default::default()
+        };
+        let pd_route = client.lookup_pd_route(request).await.unwrap().into_inner();
+        let request = wire::LookupRouteRequest { token_ids: tokens(), ..lookup("") };
+        let route = client.lookup_route(request).await.unwrap().into_inner();
+        let matches: Vec<_> = route.replica_scores.into_iter().map(|score| score.matched_tokens).collect();
+        // A router with settings refuses the address of its own node.
+        let own_address = engine("own", &fleet.server.bound.http.to_string());
+        register(&fleet.server, wire::RegisteredReplica { adapters: Vec::new(), ..own_address }, &[]).await;
+        (pd_route, route.reason_code, matches, fleet.server.internal("GET", "/extension/page.js", "").await.0)
+    };
+    let before = answers().await;
+    assert_eq!(fleet.server.metric("prefixd_route_memory_bytes").await, None);
+    for _ in 0..20 {
+        fleet.choose(of_tokens(tokens())).await;
+    }
+    assert!(fleet.server.metric("prefixd_route_memory_bytes").await.is_some());
+    assert_eq!(answers().await, before);
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn choices_heal_the_index_and_reveal_a_wrong_model() {
+    let fleet = Fleet::start(&[]).await;
+    let prompt: Vec<u32> = (0..40).collect();
+    let replica_id = replica(&fleet.choose(of_tokens(prompt.clone())).await).to_owned();
+    let orphans =
+        vec![Orphan { adapter_id: String::new(), content_hashes: vec![fingerprint::content_hash(&prompt[12..16])] }];
+    let request = FindAncestorsRequest { tenant_id: "t".into(), model_id: "m".into(), replica_id, orphans };
+    let found = EngineReportsClient::new(fleet.server.channel().await).find_ancestors(request).await.unwrap();
+    let expected: Vec<u64> = fingerprint::chain(&prompt[..12], 4).collect();
+    assert_eq!(found.into_inner().ancestors[0].prefix_hashes, expected);
+
+    let has_finding = async || {
+        fleet.choose(of_body(CHAT, &chat("typo", "hi"))).await;
+        overview(&fleet.server).await.index.findings.iter().any(|finding| finding.problem.contains("\"typo\""))
+    };
+    wait_until("the finding", has_finding).await;
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn a_caller_needs_the_right_to_look_up_and_no_engine_gets_its_token() {
+    let stub = StubEngine::with_model("m");
+    stub.set_page("/tokenize", json!({"tokens": tokens()}));
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("tokens");
+    std::fs::write(&path, "gateway lookup:t\nsidecar report:t\nneighbor lookup:u\n").unwrap();
+    let flags = [("tenant_token_file", path.to_str().unwrap()), ("engine_networks", "127.0.0.0/8")];
+    let server = start_node(&flags).await;
+    let mut reports = EngineReportsClient::new(server.channel().await);
+    let registration = prefixd_proto::engine::RegisterRequest {
+        tenant_id: "t".into(),
+        model_id: "m".into(),
+        replica: Some(engine("a", &stub.address.to_string())),
+        new_cache: true,
+        registration_id: 1,
+    };
+    let epoch = reports.register(with_token(registration, "sidecar")).await.unwrap().into_inner().epoch;
+    let update = Some(wire::CacheStateUpdate { replica_id: "a".into(), prefixes: Vec::new(), ..update("", 0) });
+    let report = prefixd_proto::engine::ReportRequest { epoch, sequence: 1, update, ..Default::default() };
+    reports.report(with_token(report, "sidecar")).await.unwrap();
+
+    let mut client = GatewayClient::new(server.channel().await);
+    for (token, code) in
+        [("", Code::Unauthenticated), ("sidecar", Code::PermissionDenied), ("neighbor", Code::PermissionDenied)]
+    {
+        assert_eq!(client.choose(with_token(of_tokens(tokens()), token)).await.unwrap_err().code(), code);
+        let progress = ReportProgressRequest { tenant_id: "t".into(), progress: Vec::new() };
+        assert_eq!(client.report_progress(with_token(progress, token)).await.unwrap_err().code(), code);
+    }
+    let is_exact = async || {
+        client.choose(with_token(of_body(CHAT, &chat("m", "hi")), "gateway")).await.unwrap().into_inner().is_exact
+    };
+    wait_until("the engine tokenizes", is_exact).await;
+    assert!(stub.request_count("/tokenize") > 0);
+    assert!(stub.authorizations("/tokenize").iter().all(|header| !header.contains("gateway")));
+    server.stop().await;
+}

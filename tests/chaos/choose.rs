@@ -1,0 +1,250 @@
+//! Choose on nodes without a setting of the router. The first call starts all routers, which then share one ledger,
+//! and answer while gateways, the owner and the quorum are lost.
+
+use futures::future::join_all;
+use prefixd_harness::cluster::{Cluster, Node, channel};
+use prefixd_harness::http::metric;
+use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
+use prefixd_proto::engine::{RegisterRequest, ReportRequest};
+use prefixd_proto::gateway::gateway_client::GatewayClient;
+use prefixd_proto::gateway::progress::Event;
+use prefixd_proto::gateway::{ChooseRequest, ChooseResponse, Progress, ReportProgressRequest};
+use prefixd_proto::inferencecache::{CacheStateUpdate, RegisteredReplica};
+use serde_json::json;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+const GRPC_PORT: u16 = 9090;
+const ENGINES: usize = 4;
+const CONVERSATIONS: usize = 8;
+const PEER_CHOICES: &str = "prefixd_route_choices_total{by=\"peer\"}";
+const OWN_CHOICES: &str = "prefixd_route_choices_total{by=\"this_node\"}";
+
+static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+
+/// Starts three nodes, and registers engines that nobody listens for.
+async fn start(flags_of_first: &[&str]) -> Cluster {
+    let mut cluster = Cluster::new(3, &["--replica-timeout=1h"]);
+    cluster.nodes[0].flags.extend(flags_of_first.iter().map(ToString::to_string));
+    cluster.start().await;
+    let mut client = EngineReportsClient::new(channel(&cluster.nodes[1].host, GRPC_PORT));
+    for engine in 0..ENGINES {
+        let [tenant_id, model_id, hash_scheme] = ["default", "m", "vllm"].map(str::to_owned);
+        let replica_id = format!("engine-{engine}");
+        let update = CacheStateUpdate {
+            tenant_id: tenant_id.clone(),
+            model_id: model_id.clone(),
+            replica_id: replica_id.clone(),
+            ..Default::default()
+        };
+        let replica = Some(RegisteredReplica { replica_id, block_tokens: 16, hash_scheme, ..Default::default() });
+        let request = RegisterRequest { tenant_id, model_id, replica, new_cache: true, registration_id: 1 };
+        let epoch =
+            cluster.wait("a registration", async || client.register(request.clone()).await).await.into_inner().epoch;
+        let report = ReportRequest { epoch, sequence: 1, update: Some(update), ..Default::default() };
+        cluster.wait("a report", async || client.report(report.clone()).await).await;
+    }
+    cluster.assert_digests_equal().await;
+    cluster
+}
+
+/// A request for a turn of a conversation, with a new id.
+fn turn(conversation: usize, turn: usize) -> ChooseRequest {
+    let mut messages = vec![json!({"role": "user", "content": format!("Topic {conversation}. ").repeat(400)})];
+    for _ in 0..turn {
+        messages.push(json!({"role": "assistant", "content": "Yes."}));
+        messages.push(json!({"role": "user", "content": "Go on."}));
+    }
+    ChooseRequest {
+        tenant_id: "default".into(),
+        request_id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
+        path: "/v1/chat/completions".into(),
+        body: json!({"model": "m", "messages": messages}).to_string().into(),
+        ..Default::default()
+    }
+}
+
+async fn choose(host: &str, request: &ChooseRequest) -> Result<ChooseResponse, tonic::Status> {
+    Ok(GatewayClient::new(channel(host, GRPC_PORT)).choose(request.clone()).await?.into_inner())
+}
+
+async fn report(host: &str, request: &ChooseRequest, event: Event) {
+    let progress = vec![Progress { request_id: request.request_id, event: event.into(), ..Default::default() }];
+    let request = ReportProgressRequest { tenant_id: "default".into(), progress };
+    // Progress is best effort.
+    _ = GatewayClient::new(channel(host, GRPC_PORT)).report_progress(request).await;
+}
+
+/// Asks the nodes in turn, beginning with `first`, and completes the request. Panics if no node names an engine.
+async fn serve(hosts: &[String], first: usize, request: &ChooseRequest) -> ChooseResponse {
+    let mut errors = Vec::new();
+    for host in hosts.iter().cycle().skip(first).take(hosts.len()) {
+        match choose(host, request).await {
+            Ok(response) => {
+                assert!(response.engine.is_some(), "{host}: {response:?}");
+                report(host, request, Event::Completed).await;
+                return response;
+            }
+            Err(status) => errors.push(status),
+        }
+    }
+    panic!("a request has failed: {errors:?}");
+}
+
+fn hosts(cluster: &Cluster) -> Vec<String> {
+    cluster.nodes.iter().map(|node| node.host.clone()).collect()
+}
+
+async fn sum(nodes: &[Node], series: &str) -> f64 {
+    join_all(nodes.iter().map(|node| metric(node, series))).await.into_iter().sum()
+}
+
+/// Waits until all nodes have a router, and one of them makes all choices. Returns that node.
+async fn wait_for_owner(cluster: &Cluster) -> usize {
+    let has_routers = async || match cluster.nodes.iter().find(|node| !node.thread_names().contains("engines")) {
+        Some(node) => Err(format!("{} has none", node.name)),
+        None => Ok(()),
+    };
+    cluster.wait("the routers", has_routers).await;
+    let attempt = async || {
+        let mut owners = Vec::new();
+        let mut asking = 0;
+        for (number, node) in cluster.nodes.iter().enumerate() {
+            let before = (metric(node, OWN_CHOICES).await, metric(node, PEER_CHOICES).await);
+            serve(&hosts(cluster), number, &turn(1_000, 0)).await;
+            owners.extend((metric(node, OWN_CHOICES).await > before.0).then_some(number));
+            asking += usize::from(metric(node, PEER_CHOICES).await > before.1);
+        }
+        match owners[..] {
+            [owner] if asking == 2 => Ok(owner),
+            _ => Err(format!("{owners:?} chose, {asking} asked")),
+        }
+    };
+    cluster.wait("one owner", attempt).await
+}
+
+/// Waits until every node has as many engines with queued tokens.
+async fn wait_for_busy_engines(cluster: &Cluster, expected: usize) {
+    for node in &cluster.nodes {
+        let attempt = async || {
+            let mut busy = 0;
+            for engine in 0..ENGINES {
+                let series = format!("prefixd_replica_queued_tokens{{tenant=\"default\",replica=\"engine-{engine}\"}}");
+                busy += usize::from(metric(node, &series).await > 0.0);
+            }
+            if busy == expected { Ok(()) } else { Err(format!("{} has {busy}", node.name)) }
+        };
+        cluster.wait(&format!("{expected} busy engines"), attempt).await;
+    }
+}
+
+/// A request whose prompt keeps its engine busy for longer than a test takes.
+fn long_request() -> ChooseRequest {
+    let mut request = turn(0, 0);
+    request.body = Default::default();
+    request.model = "m".into();
+    request.token_ids = vec![request.request_id as u32; 500_000];
+    request
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_on_all_nodes_count_once_and_any_of_the_nodes_takes_the_progress() {
+    // With a setting, the first node's router runs from the start, and owns all models.
+    for flags in [&[][..], &["--engine-networks=none"]] {
+        let cluster = start(flags).await;
+        assert!(!cluster.nodes[1].thread_names().contains("engines"));
+        serve(&hosts(&cluster), 1, &turn(0, 0)).await;
+        let owner = wait_for_owner(&cluster).await;
+        assert!(flags.is_empty() || owner == 0);
+
+        let asked = async || sum(&cluster.nodes, "prefixd_route_prompt_tokens_total{kind=\"asked\"}").await;
+        for reporting in &cluster.nodes {
+            let before = asked().await;
+            let request = long_request();
+            let first = choose(&cluster.nodes[0].host, &request).await.unwrap();
+            wait_for_busy_engines(&cluster, 1).await;
+            for node in &cluster.nodes {
+                assert_eq!(choose(&node.host, &request).await.unwrap().engine, first.engine);
+            }
+            assert_eq!(asked().await - before, 500_000.0);
+            report(&reporting.host, &request, Event::Completed).await;
+            wait_for_busy_engines(&cluster, 0).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn conversations_keep_their_engines_through_restarts_and_upgrades() {
+    let mut cluster = start(&[]).await;
+    let hosts = hosts(&cluster);
+    let mut homes = Vec::new();
+    for conversation in 0..CONVERSATIONS {
+        homes.push(serve(&hosts, 0, &turn(conversation, 0)).await.engine);
+    }
+    let assert_homes = async |node: usize, number: usize| {
+        for (conversation, home) in homes.iter().enumerate() {
+            let response = serve(&hosts, node, &turn(conversation, number)).await;
+            assert_eq!((&response.engine, &*response.reason), (home, "conversation"), "turn {number}");
+        }
+    };
+    wait_for_owner(&cluster).await;
+    cluster.nodes[0].kill();
+    assert_homes(1, 1).await;
+    cluster.start().await;
+    assert_homes(0, 2).await;
+    cluster.upgrade(1).await;
+    assert_homes(1, 3).await;
+    wait_for_owner(&cluster).await;
+
+    for node in &cluster.nodes {
+        node.stop_cleanly().await;
+    }
+    cluster.start().await;
+    assert!(cluster.nodes.iter().all(|node| !node.thread_names().contains("engines")));
+    assert_homes(2, 4).await;
+    cluster.assert_no_panic();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_request_fails_while_gateways_the_owner_and_the_quorum_are_killed() {
+    let cluster = start(&[]).await;
+    let hosts = hosts(&cluster);
+    serve(&hosts, 0, &turn(0, 0)).await;
+    let owner = wait_for_owner(&cluster).await;
+
+    // Gateways that are killed report nothing more, and no further call arrives.
+    for host in &hosts {
+        choose(host, &long_request()).await.unwrap();
+    }
+    wait_for_busy_engines(&cluster, 3).await;
+    wait_for_busy_engines(&cluster, 0).await;
+
+    let served = AtomicU64::new(0);
+    let is_done = AtomicBool::new(false);
+    let gateway = async |number: usize| {
+        for count in 0.. {
+            if is_done.load(Ordering::Relaxed) {
+                break;
+            }
+            serve(&hosts, count % hosts.len(), &turn(number, count % 20)).await;
+            served.fetch_add(1, Ordering::Relaxed);
+        }
+    };
+    let wait_for_requests = async || {
+        let goal = served.load(Ordering::Relaxed) + 100;
+        while served.load(Ordering::Relaxed) < goal {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let faults = async {
+        wait_for_requests().await;
+        cluster.nodes[owner].kill();
+        wait_for_requests().await;
+        cluster.nodes[(owner + 1) % 3].kill();
+        cluster.wait_status((owner + 2) % 3, "the loss of the quorum", |status| !status.ready).await;
+        wait_for_requests().await;
+        is_done.store(true, Ordering::Relaxed);
+    };
+    tokio::join!(join_all((0..CONVERSATIONS).map(gateway)), faults);
+    cluster.assert_no_panic();
+}

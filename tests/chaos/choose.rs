@@ -12,11 +12,12 @@ use prefixd_proto::gateway::{ChooseRequest, ChooseResponse, Progress, ReportProg
 use prefixd_proto::inferencecache::{CacheStateUpdate, RegisteredReplica};
 use serde_json::json;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const GRPC_PORT: u16 = 9090;
 const ENGINES: usize = 4;
 const CONVERSATIONS: usize = 8;
+const LONG_TOKENS: u32 = 4_096;
 const PEER_CHOICES: &str = "prefixd_route_choices_total{by=\"peer\"}";
 const OWN_CHOICES: &str = "prefixd_route_choices_total{by=\"this_node\"}";
 
@@ -123,27 +124,31 @@ async fn wait_for_owner(cluster: &Cluster) -> usize {
     cluster.wait("one owner", attempt).await
 }
 
-/// Waits until every node has as many engines with queued tokens.
-async fn wait_for_busy_engines(cluster: &Cluster, expected: usize) {
+/// Waits until the ledger of every node has this number of [long requests](long_request) in flight.
+async fn wait_for_open_requests(cluster: &Cluster, expected: u32) {
     for node in &cluster.nodes {
         let attempt = async || {
-            let mut busy = 0;
+            let mut tokens = 0.0;
             for engine in 0..ENGINES {
-                let series = format!("prefixd_replica_queued_tokens{{tenant=\"default\",replica=\"engine-{engine}\"}}");
-                busy += usize::from(metric(node, &series).await > 0.0);
+                let series = format!("prefixd_replica_open_tokens{{tenant=\"default\",replica=\"engine-{engine}\"}}");
+                tokens += metric(node, &series).await;
             }
-            if busy == expected { Ok(()) } else { Err(format!("{} has {busy}", node.name)) }
+            if tokens == f64::from(expected * LONG_TOKENS) {
+                Ok(())
+            } else {
+                Err(format!("{} has {tokens} tokens", node.name))
+            }
         };
-        cluster.wait(&format!("{expected} busy engines"), attempt).await;
+        cluster.wait(&format!("{expected} open requests"), attempt).await;
     }
 }
 
-/// A request whose prompt keeps its engine busy for longer than a test takes.
+/// A request with [`LONG_TOKENS`] that no other request shares.
 fn long_request() -> ChooseRequest {
     let mut request = turn(0, 0);
     request.body = Default::default();
     request.model = "m".into();
-    request.token_ids = vec![request.request_id as u32; 500_000];
+    request.token_ids = vec![request.request_id as u32; LONG_TOKENS as usize];
     request
 }
 
@@ -162,13 +167,16 @@ async fn calls_on_all_nodes_count_once_and_any_of_the_nodes_takes_the_progress()
             let before = asked().await;
             let request = long_request();
             let first = choose(&cluster.nodes[0].host, &request).await.unwrap();
-            wait_for_busy_engines(&cluster, 1).await;
+            wait_for_open_requests(&cluster, 1).await;
             for node in &cluster.nodes {
                 assert_eq!(choose(&node.host, &request).await.unwrap().engine, first.engine);
             }
-            assert_eq!(asked().await - before, 500_000.0);
+            assert_eq!(asked().await - before, f64::from(LONG_TOKENS));
+            wait_for_open_requests(&cluster, 1).await;
+            let reported_at = Instant::now();
             report(&reporting.host, &request, Event::Completed).await;
-            wait_for_busy_engines(&cluster, 0).await;
+            wait_for_open_requests(&cluster, 0).await;
+            assert!(reported_at.elapsed() < Duration::from_secs(15), "the request has only expired");
         }
     }
 }
@@ -216,8 +224,8 @@ async fn no_request_fails_while_gateways_the_owner_and_the_quorum_are_killed() {
     for host in &hosts {
         choose(host, &long_request()).await.unwrap();
     }
-    wait_for_busy_engines(&cluster, 3).await;
-    wait_for_busy_engines(&cluster, 0).await;
+    wait_for_open_requests(&cluster, 3).await;
+    wait_for_open_requests(&cluster, 0).await;
 
     let served = AtomicU64::new(0);
     let is_done = AtomicBool::new(false);

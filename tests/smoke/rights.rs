@@ -39,6 +39,8 @@ const RIGHTS: &[(&str, Caller)] = &[
     ("EngineReports/Report", Tenant("report")),
     ("EngineReports/Heartbeat", Tenant("report")),
     ("EngineReports/FindAncestors", Tenant("report")),
+    ("Gateway/Choose", Tenant("lookup")),
+    ("Gateway/ReportProgress", Tenant("lookup")),
     ("ExternalProcessor/Process", Tenant("lookup")),
     ("Health/Check", Anybody),
     ("Health/Watch", Anybody),

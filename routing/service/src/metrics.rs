@@ -56,6 +56,11 @@ pub(crate) fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fm
         |work| work.queued_tokens,
     )?;
     family(
+        "prefixd_replica_open_tokens",
+        "Prompt tokens of the requests in flight at a replica whose responses a node observes, for all nodes",
+        |work| work.tracked_tokens,
+    )?;
+    family(
         "prefixd_replica_pace_ratio",
         "Time that a replica takes for the same work, relative to the others",
         |work| work.token_time,

@@ -60,7 +60,6 @@ class Workload:
     engines: int
     blocks: int
     is_batched: bool = True
-    waits_for_commit: bool = False
 
 
 LARGE_REPORTS = Workload("`Report` of 500 blocks", ENGINES, 500)
@@ -68,7 +67,6 @@ WORKLOADS = (
     LARGE_REPORTS,
     Workload("`Report` of 50 blocks", ENGINES, 50),
     Workload("single evictions", 1, 100, is_batched=False),
-    Workload("committed single evictions", 1, 100, is_batched=False, waits_for_commit=True),
 )
 
 
@@ -93,8 +91,7 @@ class PrefixdClient:
         await self.write(b"ReportCacheState", self.engine.names + entries)
 
     async def write(self, method, message):
-        headers = [(b"x-prefixd-ack", b"commit")] if self.workload.waits_for_commit else []
-        ack = await self.engine.connection.call(CONTRACT + method, message, headers=headers)
+        ack = await self.engine.connection.call(CONTRACT + method, message)
         if ack != field(1, 1):
             raise SystemExit(f"prefixd answered {method.decode()} with {ack}")
 
@@ -429,7 +426,7 @@ def print_table(title, columns):
 def print_setup(options):
     print(f"{datetime.date.today()}, {len(os.sched_getaffinity(0))} cores, load average {os.getloadavg()[0]:.1f}\n")
     for program, durability in (
-        (options.prefixd, "a quorum syncs each write before its acknowledgment, except for single evictions"),
+        (options.prefixd, "a quorum syncs each write before its acknowledgment"),
         (options.valkey, f"no disk when alone; with a replica, both have {' '.join(VALKEY_LOG_FLAGS)}"),
         (options.etcd, "a quorum syncs each write before its acknowledgment"),
     ):

@@ -27,15 +27,6 @@ pub enum BootstrapMode {
     Never,
 }
 
-/// When a small report is acknowledged, unless its caller asks to wait for the commit.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum DefaultAck {
-    /// After its commit. Only removals are acknowledged earlier.
-    Commit,
-    /// Once it is in an ingest queue.
-    Queued,
-}
-
 /// Timing of Raft and of the background tasks.
 ///
 /// Retries and time limits between nodes derive from `heartbeat` and the election timeouts where they can, so that
@@ -156,8 +147,6 @@ pub struct NodeConfig {
     pub timing: Timing,
     /// Limits of memory and disk use.
     pub limits: Limits,
-    /// When small reports are acknowledged.
-    pub default_ack: DefaultAck,
     /// Settings of lookups on this node, for ExplainRoute.
     pub rank: RankConfig,
     /// Maximum number of token ids of a lookup, for ExplainRoute.

@@ -41,7 +41,7 @@ mod transport;
 mod types;
 mod write;
 
-pub use config::{BootstrapMode, DefaultAck, Limits, NodeConfig, Peer, Timing};
+pub use config::{BootstrapMode, Limits, NodeConfig, Peer, Timing};
 pub use context::fatal_error::FatalError;
 pub use context::staleness::UNKNOWN_STALE_MS;
 pub use entry_codec::{FEATURE_MAX, decode_command, encode_command};

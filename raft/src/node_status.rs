@@ -191,9 +191,9 @@ pub struct WriteMetrics {
     pub fsync: Histogram,
     /// Time from the proposal of a log entry by this node as leader until it is applied.
     pub proposal: Histogram,
-    /// Submissions of removals that were acknowledged before their commit.
+    /// Submissions that were acknowledged before their commit.
     pub early_acks: u64,
-    /// Blocks whose removal this node acknowledged early, but then failed to commit.
+    /// Blocks whose write this node acknowledged early, but then failed to commit.
     pub lost_blocks: u64,
     /// Entries that were evicted or expired while this node led.
     pub evictions: EvictionCounts,

@@ -24,7 +24,6 @@ pub(crate) fn config(dir: &Path) -> NodeConfig {
         timing: Timing::default(),
         limits: Limits::default(),
         rank: RankConfig::default(),
-        default_ack: crate::DefaultAck::Commit,
         max_token_ids: 1 << 20,
         tls: None,
         feature_max: crate::FEATURE_MAX,

@@ -1,4 +1,5 @@
-//! Evictions that are acknowledged before their commit, while nodes are killed, paused and stopped.
+//! What the acknowledgment of an eviction means, by default and with `--default-ack queued`, while nodes are killed,
+//! paused and stopped.
 
 use futures::future::join_all;
 use prefixd_harness::cluster::Cluster;
@@ -15,20 +16,22 @@ use tonic::transport::Channel;
 
 type Client = InferenceCacheClient<Channel>;
 
+const QUEUED: &str = "--default-ack=queued";
 const EARLY_ACKS: &str = "prefixd_ingest_early_acks_total";
 const LOST_REMOVALS: &str = "prefixd_ingest_lost_removals_total";
 /// Evictions between two reports of a producer.
 const EVICTIONS: usize = 10;
 
+/// Reports hashes, and waits for their commit.
 async fn report(client: &mut Client, hashes: &[String]) -> bool {
     let updates: Vec<_> = hashes.iter().map(|hash| update(hash, 100)).collect();
-    client.report_cache_state(tokio_stream::iter(updates)).await.is_ok()
+    client.report_cache_state(committed(tokio_stream::iter(updates))).await.is_ok()
 }
 
-/// Reports a hash to a node, until that node acknowledges it.
+/// Reports a hash to a node, until that node has committed it.
 async fn store(cluster: &Cluster, node: usize, hash: &str) {
     let mut client = cluster.nodes[node].client();
-    let attempt = async || client.report_cache_state(tokio_stream::once(update(hash, 100))).await;
+    let attempt = async || client.report_cache_state(committed(tokio_stream::once(update(hash, 100)))).await;
     cluster.wait("a report to be acknowledged", attempt).await;
 }
 
@@ -75,9 +78,50 @@ async fn produce(mut client: Client, name: String, cycles: &Cell<u64>, is_done: 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn by_default_an_eviction_erases_no_later_report_to_another_node() {
+    let mut cluster = Cluster::new(3, &[]);
+    cluster.start().await;
+    let hashes: Vec<_> = (0..EVICTIONS).map(|number| format!("block-{number}")).collect();
+    for (number, hash) in hashes.iter().enumerate() {
+        store(&cluster, number % 3, hash).await;
+        let mut client = cluster.nodes[(number + 1) % 3].client();
+        cluster.wait("an eviction to be acknowledged", async || client.publish_event(eviction(hash)).await).await;
+        store(&cluster, (number + 2) % 3, hash).await;
+    }
+    // These reports follow any eviction that a node may still have in its queue.
+    for node in 0..3 {
+        store(&cluster, node, "last").await;
+    }
+    let mut client = cluster.nodes[2].client();
+    for hash in &hashes {
+        assert!(is_found(&mut client, hash).await, "{hash} was erased");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn by_default_a_crash_undoes_no_acknowledged_eviction() {
+    let mut cluster = Cluster::new(1, &[]);
+    cluster.start().await;
+    let hashes: Vec<_> = (0..EVICTIONS).map(|number| format!("block-{number}")).collect();
+    store(&cluster, 0, "kept").await;
+    let mut client = cluster.nodes[0].client();
+    assert!(report(&mut client, &hashes).await);
+    for hash in &hashes {
+        client.publish_event(eviction(hash)).await.unwrap();
+    }
+    cluster.nodes[0].kill();
+    cluster.start().await;
+    let mut client = cluster.nodes[0].client();
+    assert!(is_found(&mut client, "kept").await);
+    for hash in &hashes {
+        assert!(!is_found(&mut client, hash).await, "the eviction of {hash} was lost");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_leader_loses_at_most_its_own_last_evictions() {
     // An overloaded machine may need several elections, and a removal is given up at the time limit.
-    let mut cluster = Cluster::new(3, &["--propose-timeout=30s"]);
+    let mut cluster = Cluster::new(3, &[QUEUED, "--propose-timeout=30s"]);
     for round in 0..rounds(sized(2, 5), 100) {
         cluster.start().await;
         let leader = cluster.leader().await;
@@ -122,7 +166,7 @@ async fn a_killed_leader_loses_at_most_its_own_last_evictions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_quorum_evictions_are_refused_and_losses_are_counted() {
-    let mut cluster = Cluster::new(3, &["--propose-timeout=3s"]);
+    let mut cluster = Cluster::new(3, &[QUEUED, "--propose-timeout=3s"]);
     cluster.start().await;
     store(&cluster, 0, "a").await;
     let mut client = cluster.nodes[0].client();
@@ -159,7 +203,7 @@ async fn without_a_quorum_evictions_are_refused_and_losses_are_counted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_stops_commits_its_evictions() {
-    let mut cluster = Cluster::new(1, &[]);
+    let mut cluster = Cluster::new(1, &[QUEUED]);
     cluster.start().await;
     store(&cluster, 0, "a").await;
     store(&cluster, 0, "b").await;
@@ -172,7 +216,7 @@ async fn a_node_that_stops_commits_its_evictions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_eviction_that_timed_out_on_a_paused_node_erases_no_later_report() {
-    let mut cluster = Cluster::new(3, &[]);
+    let mut cluster = Cluster::new(3, &[QUEUED]);
     cluster.start().await;
     let leader = cluster.leader().await;
     let paused = (leader + 1) % 3;

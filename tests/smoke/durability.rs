@@ -7,7 +7,7 @@ use prefixd_harness::cluster::{Cluster, Node, channel, hex};
 use prefixd_harness::command_line::{Output, prefixd_with};
 use prefixd_harness::in_process::{eviction, lookup, update};
 use prefixd_harness::options::seeded_rng;
-use prefixd_harness::producer::{Producer, committed};
+use prefixd_harness::producer::Producer;
 use prefixd_harness::shim::{FsyncError, FsyncStall, Loss, UnsyncedWrites};
 use prefixd_proto::admin::ClearRequest;
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
@@ -56,7 +56,7 @@ async fn prepare_writes<'a>(cluster: &Cluster, node: &'a Node) -> Vec<(&'static 
     vec![
         ("a report", report("unsynced").map(|result| result.is_ok()).boxed()),
         ("a repeated report", report("known").map(|result| result.is_ok()).boxed()),
-        ("an eviction that asks for its commit", publish(committed(eviction("evicted"))).boxed()),
+        ("an eviction", publish(tonic::Request::new(eviction("evicted"))).boxed()),
         ("the reset of a cache", publish(tonic::Request::new(reset)).boxed()),
         ("a registration", async move { engines().register(registration("new")).await.is_ok() }.boxed()),
         ("an eviction of a registered engine", async move { engines().report(removal).await.is_ok() }.boxed()),

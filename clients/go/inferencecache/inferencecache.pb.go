@@ -2237,8 +2237,8 @@ func (x *Metric) GetTimestampUs() int64 {
 
 type Ack struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// True when everything is committed by a quorum and applied on the node that was called. Removals may only be
-	// queued, see PublishEvent.
+	// True when everything is committed by a quorum and applied on the node that was called. For the exception with
+	// `--default-ack queued`, see PublishEvent.
 	Accepted bool `protobuf:"varint,1,opt,name=accepted,proto3" json:"accepted,omitempty"`
 	// Reason if accepted is false.
 	ReasonCode string `protobuf:"bytes,2,opt,name=reason_code,json=reasonCode,proto3" json:"reason_code,omitempty"`

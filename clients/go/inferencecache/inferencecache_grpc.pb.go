@@ -65,20 +65,15 @@ type InferenceCacheClient interface {
 	// applied on the node that was called. Invalid entries are dropped and counted in the metric
 	// prefixd_ingest_drops_total; they are no error.
 	//
-	// The exception is an update that only moves known entries to a colder tier. It is a removal, see PublishEvent.
-	//
 	// The first failure ends the stream with UNAVAILABLE (no leader, no quorum, or the node is shutting down) or
 	// RESOURCE_EXHAUSTED (the queue or a disk is full). Some of the updates may have been applied. Send them again, to
 	// any node: repeated updates do no harm.
 	ReportCacheState(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[CacheStateUpdate, Ack], error)
-	// Reports one event of a replica's cache. Response and errors are those of ReportCacheState, except for removals.
+	// Reports one event of a replica's cache. Response and errors are those of ReportCacheState.
 	//
-	// A removal (PREFIX_EVICTED) is acknowledged once the node has queued it, in order with the replica's other calls to
-	// that node. The replica's next acknowledgment that waits for a commit covers it, and reads on the same connection see
-	// it. If the node crashes or has no quorum before the commit, the entry can remain until it expires.
-	//
-	// With the request header `x-prefixd-ack: commit`, every call waits for its commit. Send that header if consecutive
-	// calls of a replica go to different nodes.
+	// A node with `--default-ack queued` acknowledges evictions and small updates once it has queued them, in order with
+	// the replica's other calls to that node. A crash can lose them. With the request header `x-prefixd-ack: commit`,
+	// every call waits for its commit on such a node too.
 	PublishEvent(ctx context.Context, in *CacheEvent, opts ...grpc.CallOption) (*Ack, error)
 	// Sends what was applied to one tenant's prefixes and replicas, as it happens. The response header x-prefixd-applied-index has the log index
 	// after which a new stream begins. With send_initial_entries, the stream begins with the current entries.
@@ -222,20 +217,15 @@ type InferenceCacheServer interface {
 	// applied on the node that was called. Invalid entries are dropped and counted in the metric
 	// prefixd_ingest_drops_total; they are no error.
 	//
-	// The exception is an update that only moves known entries to a colder tier. It is a removal, see PublishEvent.
-	//
 	// The first failure ends the stream with UNAVAILABLE (no leader, no quorum, or the node is shutting down) or
 	// RESOURCE_EXHAUSTED (the queue or a disk is full). Some of the updates may have been applied. Send them again, to
 	// any node: repeated updates do no harm.
 	ReportCacheState(grpc.ClientStreamingServer[CacheStateUpdate, Ack]) error
-	// Reports one event of a replica's cache. Response and errors are those of ReportCacheState, except for removals.
+	// Reports one event of a replica's cache. Response and errors are those of ReportCacheState.
 	//
-	// A removal (PREFIX_EVICTED) is acknowledged once the node has queued it, in order with the replica's other calls to
-	// that node. The replica's next acknowledgment that waits for a commit covers it, and reads on the same connection see
-	// it. If the node crashes or has no quorum before the commit, the entry can remain until it expires.
-	//
-	// With the request header `x-prefixd-ack: commit`, every call waits for its commit. Send that header if consecutive
-	// calls of a replica go to different nodes.
+	// A node with `--default-ack queued` acknowledges evictions and small updates once it has queued them, in order with
+	// the replica's other calls to that node. A crash can lose them. With the request header `x-prefixd-ack: commit`,
+	// every call waits for its commit on such a node too.
 	PublishEvent(context.Context, *CacheEvent) (*Ack, error)
 	// Sends what was applied to one tenant's prefixes and replicas, as it happens. The response header x-prefixd-applied-index has the log index
 	// after which a new stream begins. With send_initial_entries, the stream begins with the current entries.

@@ -187,8 +187,6 @@ async def test_gpu_tokens_end_at_the_first_offloaded_block(connect: Connect, nod
     for replica, blocks, offloaded in (("hole", 20, 3), ("cold", 10, 0), ("warm", 5, 19)):
         await result(client.report_blocks(replica, "m", hashes[:blocks], 16))
         await result(client.report_blocks(replica, "m", [hashes[offloaded]], 16, tier=prefixd.CacheTier.T2))
-    # A move to a colder tier is acknowledged early. This report is applied after it.
-    await result(client.report_blocks("last", "other", hashes, 16))
 
     route = await result(client.lookup_route("m", TOKENS, count_gpu_tokens=True))
     tokens = {replica.replica_id: (replica.matched_tokens, replica.gpu_tokens) for replica in route.replicas}

@@ -2,7 +2,6 @@
 
 use crate::catalog::directory::{NO_SLOTS, ReplicaSlots};
 use crate::catalog::tables::Tables;
-use crate::delta::Update;
 use crate::limits::RESERVED_TENANT;
 use crate::lookup::match_rule::of_slot;
 use crate::lookup::request::LookupRequest;
@@ -16,8 +15,6 @@ use std::sync::Arc;
 
 /// T1, the engine's own cache. Colder tiers have higher numbers.
 pub(crate) const WARMEST_TIER: i32 = 1;
-/// The tiers below the engine's own cache: T2 and T3.
-const COLD_TIERS: [i32; 2] = [2, 3];
 
 /// The replicas that hold the first blocks of a chain.
 #[derive(Copy, Clone)]
@@ -56,32 +53,6 @@ impl<'a> Holders<'a> {
 
 fn held_blocks(found: &Match) -> HeldBlocks {
     HeldBlocks { blocks: found.depth, tier: span::reported_tier(found.coldness) }
-}
-
-/// True if an update has no stats, and the replica already holds each of its entries in a warmer tier.
-pub(crate) fn is_demotion(tables: &Tables, update: &Update, now_us: u64, scratch: &mut LookupScratch) -> bool {
-    if update.stats.is_some() || update.entries.iter().any(|group| !COLD_TIERS.contains(&group.tier)) {
-        return false;
-    }
-    for group in &update.entries {
-        let blocks = group.chain.iter().flat_map(|chain| chain.blocks());
-        for (prefix_hash, _) in blocks.chain(group.singles.iter()) {
-            let request = LookupRequest::<&[u8]> {
-                tenant: &update.tenant,
-                model: &update.model,
-                scheme: &update.scheme,
-                adapter: &group.adapter,
-                prefix_hash,
-                ..LookupRequest::default()
-            };
-            let held = find(tables, &request, None, now_us, scratch, |holders| holders.get(&update.replica));
-            let is_in_warmer_tier = held.is_some_and(|held| (WARMEST_TIER..group.tier).contains(&held.tier));
-            if !is_in_warmer_tier {
-                return false;
-            }
-        }
-    }
-    true
 }
 
 /// Calls `on_result` with the replicas that hold the first blocks of the request's chain. A request without a chain is

@@ -141,11 +141,6 @@ impl View {
         matches::find(&self.tables, request, coldest_tier, now_us, scratch, on_result)
     }
 
-    /// True if an update only moves entries that the replica holds to a colder tier. Makes one lookup for each entry.
-    pub fn is_demotion(&self, update: &Update, now_us: u64, scratch: &mut LookupScratch) -> bool {
-        matches::is_demotion(&self.tables, update, now_us, scratch)
-    }
-
     /// True if an update has entries, and its timestamp is so old that they have expired at `now_us`.
     pub fn has_expired(&self, update: &Update, now_us: u64) -> bool {
         let ttl_us = self.tables.settings.load().ttl_us(&update.tenant);

@@ -27,7 +27,7 @@ pub const MAX_ID_BYTES: usize = 1_024;
 /// Maximum length of a hash in bytes.
 pub const MAX_HASH_BYTES: usize = 128;
 
-/// Header of a report or an event. With the value [`ACK_AFTER_COMMIT`], a removal isn't acknowledged before its commit.
+/// Header of a report or an event. With the value [`ACK_AFTER_COMMIT`], it is acknowledged only after its commit.
 pub const ACK_HEADER: &str = "x-prefixd-ack";
 /// The only value of [`ACK_HEADER`].
 pub const ACK_AFTER_COMMIT: &str = "commit";

@@ -2,12 +2,12 @@
 //! was answered. Each update carries its number in its stats and its token count. Half of the evictions ask for an early
 //! acknowledgment, and so do half of the additions on a node that queues reports.
 
+use crate::Node;
 use crate::simulation::checker::{HASHES, Operation, hash_bytes, replica, tenant, tokens};
 use crate::simulation::executor::{self, chance, pause_ms, random_in};
 use crate::simulation::process::{self, Process, timing};
 use crate::simulation::world::{Invariant, Limit, check, count, trace, world};
 use crate::write::early_acks::MAX_OPEN_TIME;
-use crate::{DefaultAck, Node};
 use prefixd_index::delta::{Chain, Delta, EntryGroup, Event, EventKind, SingleHashes, Stats, Update};
 use rand::RngExt;
 use std::ops::Range;
@@ -145,11 +145,7 @@ async fn run(client: u64) {
         let Some(process) = kept.or_else(process::random_member) else { continue };
         connected = Some(process.clone());
         let operation = random_operation();
-        let may_be_early = match operation {
-            Operation::Add(_) => process.node().unwrap().inner.context.config.default_ack == DefaultAck::Queued,
-            Operation::Evict(_) => true,
-            Operation::Clear => false,
-        };
+        let may_be_early = !matches!(operation, Operation::Clear);
         if may_be_early && chance(0.5) && process.run(submit_early(client, operation.clone())).await == Some(true) {
             continue;
         }

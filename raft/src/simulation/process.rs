@@ -10,7 +10,7 @@ use crate::simulation::hosts::{self, Host};
 use crate::simulation::recoveries;
 use crate::simulation::world::{Invariant, Limit, check, count, fail, trace, world};
 use crate::types::TypeConfig;
-use crate::{DefaultAck, Limits, Node};
+use crate::{Limits, Node};
 use openraft::RaftMetrics;
 use prefixd_index::command::ClusterMeta;
 use std::cell::{Cell, OnceCell, RefCell};
@@ -62,7 +62,6 @@ fn config(host: &Host) -> Option<NodeConfig> {
         meta,
         timing: timing(),
         limits,
-        default_ack: pick(&[DefaultAck::Commit, DefaultAck::Queued]),
         ..crate::test_nodes::config(&host.disk.dir)
     })
 }

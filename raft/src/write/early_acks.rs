@@ -1,14 +1,12 @@
-//! Tracks the writes that a node acknowledges before their commit: removals, and with [`DefaultAck::Queued`] also small
-//! reports.
+//! Tracks the writes that a node acknowledges before their commit.
 //!
 //! Such a write is *open* until this node has applied it or has given it up, and *settled* from then on. A lost write
 //! leaves a stale or missing hint. To keep losses rare and small, a node acknowledges early only while its commits
 //! succeed promptly, and only a limited number of blocks is open at a time.
 
-use crate::config::DefaultAck;
 use crate::write::error::{CommittedCommand, SubmitError};
 use parking_lot::Mutex;
-use prefixd_index::delta::{Delta, Event, EventKind};
+use prefixd_index::delta::Delta;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -31,23 +29,6 @@ pub(super) struct OpenWrite {
     pub(super) accepted_at: Instant,
     tenant: String,
     blocks: u64,
-    /// Its keys in [`State::open_evictions`].
-    evictions: Vec<Eviction>,
-}
-
-/// The eviction of a hash by a write in an ingest queue. The queue stands for the replica: confusing two replicas of
-/// one queue only makes a caller wait for its commit.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Eviction {
-    queue: usize,
-    hash: Vec<u8>,
-}
-
-impl Eviction {
-    fn of(queue: usize, delta: &Delta) -> Option<Self> {
-        let Delta::Event(Event { kind: EventKind::PrefixEvicted { hash, .. }, .. }) = delta else { return None };
-        Some(Self { queue, hash: hash.clone() })
-    }
 }
 
 /// When and into which ingest queue an open write was accepted.
@@ -70,8 +51,6 @@ struct State {
     open: BTreeMap<EarlyAck, Acceptance>,
     /// Open blocks by tenant, for the tenants that have any.
     open_blocks: BTreeMap<String, u64>,
-    /// The latest open write that evicts each hash.
-    open_evictions: BTreeMap<Eviction, EarlyAck>,
     /// True if the batch that ended last, in whichever queue, wasn't committed.
     last_batch_failed: bool,
     lost_blocks: u64,
@@ -83,34 +62,11 @@ impl State {
         let is_slow = oldest.is_some_and(|oldest| now.saturating_duration_since(oldest.at) >= MAX_OPEN_TIME);
         !self.last_batch_failed && !is_slow
     }
-
-    /// Returns true if `delta` updates a hash that an open write evicts.
-    ///
-    /// Such an update is applied after the eviction, so it adds an entry. The index can't reveal that: it still has the
-    /// entry, so the update looks like a move to another tier, which may be acknowledged early.
-    fn restores_evicted_entry(&self, queue: usize, delta: &Delta) -> bool {
-        let Delta::Update(update) = delta else { return false };
-        for group in &update.entries {
-            let chained = group.chain.iter().flat_map(|chain| chain.blocks());
-            for (hash, _) in chained.chain(group.singles.iter()) {
-                if self.open_evictions.contains_key(&Eviction { queue, hash: hash.to_vec() }) {
-                    return true;
-                }
-            }
-        }
-        false
-    }
 }
 
 impl EarlyAcks {
     /// Opens a write with the deltas of one replica. Returns `None` if the caller must wait for the commit.
-    pub(super) fn open(
-        &self,
-        queue: usize,
-        deltas: &[Delta],
-        now: Instant,
-        default_ack: DefaultAck,
-    ) -> Option<OpenWrite> {
+    pub(super) fn open(&self, queue: usize, deltas: &[Delta], now: Instant) -> Option<OpenWrite> {
         let tenant = deltas.first()?.tenant();
         let blocks = deltas.iter().map(counted_blocks).sum();
         let mut state = self.state.lock();
@@ -118,20 +74,11 @@ impl EarlyAcks {
         if !state.commits_promptly(now) || new_open_blocks > MAX_OPEN_BLOCKS {
             return None;
         }
-        let may_add_entries = default_ack == DefaultAck::Queued;
-        if !may_add_entries && deltas.iter().any(|delta| state.restores_evicted_entry(queue, delta)) {
-            return None;
-        }
-
-        let evictions: Vec<_> = deltas.iter().filter_map(|delta| Eviction::of(queue, delta)).collect();
         let ack = EarlyAck(state.last_ack.0 + 1);
         state.last_ack = ack;
         state.open.insert(ack, Acceptance { at: now, queue });
         state.open_blocks.insert(tenant.to_owned(), new_open_blocks);
-        for eviction in &evictions {
-            state.open_evictions.insert(eviction.clone(), ack);
-        }
-        Some(OpenWrite { ack, accepted_at: now, tenant: tenant.to_owned(), blocks, evictions })
+        Some(OpenWrite { ack, accepted_at: now, tenant: tenant.to_owned(), blocks })
     }
 
     /// Records the result of a batch, whether or not it contained open writes.
@@ -154,11 +101,6 @@ impl EarlyAcks {
         let mut state = self.state.lock();
         for write in writes {
             state.open.remove(&write.ack);
-            for eviction in &write.evictions {
-                if state.open_evictions.get(eviction) == Some(&write.ack) {
-                    state.open_evictions.remove(eviction);
-                }
-            }
             if let Some(open_blocks) = state.open_blocks.get_mut(&write.tenant) {
                 *open_blocks -= write.blocks;
             }

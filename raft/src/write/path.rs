@@ -40,7 +40,6 @@ impl WritePath {
             batch_bytes: config.limits.entry_bytes,
             max_pending_bytes: config.limits.queue_bytes,
             timeout: config.timing.propose_timeout,
-            default_ack: config.default_ack,
         };
         let stopped = context.stopped.clone();
         let published = context.state.published.clone();

@@ -44,7 +44,6 @@ impl Config {
                 disk_reserve_bytes: settings.disk_reserve_bytes.map(|bytes| bytes as u64),
                 ..Limits::default()
             },
-            default_ack: settings.default_ack,
             rank: self.rank(),
             max_token_ids: MAX_TOKEN_IDS,
             tls: None,

@@ -11,7 +11,7 @@ use prefixd_index::limits::MAX_INDEX_BYTES;
 use prefixd_index::{MatchRule, RankConfig};
 use prefixd_net::BaseUrl;
 use prefixd_proto::policy::PolicySource;
-use prefixd_raft::{BootstrapMode, DefaultAck, Peer};
+use prefixd_raft::{BootstrapMode, Peer};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -27,6 +27,15 @@ const MATCH_RULES: &[(&str, MatchRule)] =
     &[("leading-run", MatchRule::LeadingRun), ("deepest-block", MatchRule::DeepestBlock)];
 const POLICY_SOURCES: &[(&str, PolicySource)] =
     &[("push", PolicySource::Push), ("file", PolicySource::File), ("kubernetes", PolicySource::Kubernetes)];
+
+/// When a small report or an eviction is acknowledged, unless its caller asks to wait for the commit.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum DefaultAck {
+    /// After its commit.
+    Commit,
+    /// Once it is in an ingest queue.
+    Queued,
+}
 
 /// The format of log lines.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -130,8 +139,8 @@ settings_table! {
         /// or `kubernetes` (CachePolicy and CacheTenant resources). Default: `file` if --policy-file is set, otherwise
         /// `push`.
         policy_source: Option<PolicySource> = "", parse::optional(parse::one_of(POLICY_SOURCES));
-        /// When a report of up to 512 blocks is acknowledged: `commit` once it is durable, or `queued` once this node
-        /// has queued it. Queued reports share disk writes, but a crash can lose them. Calls with the header
+        /// When an eviction or a report of up to 512 blocks is acknowledged: `commit` once it is durable, or `queued`
+        /// once this node has queued it. Queued writes share commits, but a crash can lose them. Calls with the header
         /// `x-prefixd-ack: commit` and registered engines always wait for the commit.
         default_ack: DefaultAck = "commit", parse::one_of(DEFAULT_ACKS);
         /// Time to live of index entries and replica statistics, unless the tenant's policy overrides it. The entries

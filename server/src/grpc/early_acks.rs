@@ -1,18 +1,18 @@
-//! Acknowledges removals *early*: once they are queued, before their commit. The API has one call for each evicted
-//! block, so a producer that waited for each commit couldn't keep up with its engine. With `--default-ack queued`,
-//! small reports are acknowledged early too. A *removal* evicts a block, or *demotes* it to a colder tier.
+//! With `--default-ack queued`, acknowledges small reports and evictions *early*: once they are queued, before their
+//! commit. The API has one call for each evicted block, so a producer that waits for each commit may not keep up with
+//! its engine.
 //!
 //! A caller still reads its own writes. A read on the same connection waits until those writes are *settled*, which
 //! means that this node has applied or abandoned them.
 
+use crate::config::settings::DefaultAck;
 use crate::grpc::GrpcContext;
 use crate::grpc::deadline::LookupTimer;
 use crate::grpc::drain::ConnectionGroup;
-use prefixd_index::LookupScratch;
 use prefixd_index::delta::{Delta, EventKind};
 use prefixd_net::tls::remote_addr;
 use prefixd_proto::{ACK_AFTER_COMMIT, ACK_HEADER};
-use prefixd_raft::{DefaultAck, EarlyAck, MAX_OPEN_TIME};
+use prefixd_raft::{EarlyAck, MAX_OPEN_TIME};
 use std::net::SocketAddr;
 use tonic::{Request, Status};
 
@@ -31,15 +31,18 @@ pub(super) enum AckMode {
 }
 
 impl AckMode {
-    /// Reads the header of a call.
+    /// Reads the header of a call. `default_ack` applies to a call without the header.
     ///
     /// # Errors
     /// INVALID_ARGUMENT for an unknown value.
-    pub(super) fn of<T>(request: &Request<T>) -> Result<Self, Status> {
+    pub(super) fn of<T>(request: &Request<T>, default_ack: DefaultAck) -> Result<Self, Status> {
         if let Some(value) = request.metadata().get(ACK_HEADER) {
             if value != ACK_AFTER_COMMIT {
                 return Err(Status::invalid_argument(format!("{ACK_HEADER} must be {ACK_AFTER_COMMIT:?} or absent")));
             }
+            return Ok(Self::Commit);
+        }
+        if default_ack == DefaultAck::Commit {
             return Ok(Self::Commit);
         }
         // Without an address, later reads couldn't be matched to this write.
@@ -57,12 +60,7 @@ impl GrpcContext {
     /// must submit them and wait for their commit.
     pub(super) fn try_submit_early(&self, deltas: Vec<Delta>, mode: AckMode) -> Result<(), Vec<Delta>> {
         let AckMode::Early { connection, group } = mode else { return Err(deltas) };
-        let may_be_early = match self.default_ack {
-            // `--default-ack` concerns only reports. Removals are acknowledged early in both modes.
-            DefaultAck::Commit => self.is_small_removal(&deltas),
-            DefaultAck::Queued => is_small_report(&deltas),
-        };
-        if !may_be_early {
+        if !is_small_report(&deltas) {
             return Err(deltas);
         }
         let ack = {
@@ -82,27 +80,6 @@ impl GrpcContext {
         if is_new_connection && latest_acks.len() > PRUNE_ABOVE_CONNECTIONS {
             latest_acks.retain(|_, ack| !self.node.is_settled(*ack));
         }
-    }
-
-    /// True if all deltas are removals, and demote at most [`MAX_EARLY_BLOCKS`] blocks in total.
-    fn is_small_removal(&self, deltas: &[Delta]) -> bool {
-        let mut demoted_blocks = 0;
-        let mut scratch = LookupScratch::default();
-        for delta in deltas {
-            let is_removal = match delta {
-                Delta::Event(event) => matches!(event.kind, EventKind::PrefixEvicted { .. }),
-                Delta::Update(update) => {
-                    demoted_blocks += update.blocks();
-                    demoted_blocks <= MAX_EARLY_BLOCKS
-                        && self.node.view().is_demotion(update, self.node.now_us(), &mut scratch)
-                }
-                Delta::Engine(_) => false,
-            };
-            if !is_removal {
-                return false;
-            }
-        }
-        true
     }
 
     /// Returns the latest early acknowledgment on the connection of a call, unless its write is settled.

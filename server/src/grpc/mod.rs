@@ -33,6 +33,7 @@ mod streams;
 mod templates;
 
 use crate::auth::TenantTokens;
+use crate::config::settings::DefaultAck;
 use crate::config::{Config, FixedLimits};
 use crate::extension::{Chooser, Extension};
 use crate::health::HealthSampler;
@@ -53,7 +54,7 @@ use prefixd_proto::engine::engine_reports_server::EngineReportsServer;
 use prefixd_proto::engines::MAX_REPORT_BYTES;
 use prefixd_proto::gateway::gateway_server::GatewayServer;
 use prefixd_proto::server::inference_cache_server::InferenceCacheServer;
-use prefixd_raft::{DefaultAck, Node};
+use prefixd_raft::Node;
 use prefixd_tokenizer::Tokenizers;
 use prometheus_client::registry::Registry;
 use std::io;

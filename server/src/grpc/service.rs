@@ -149,14 +149,14 @@ impl InferenceCache for InferenceCacheService {
 
     async fn report_cache_state(&self, request: Request<Streaming<Report>>) -> Result<Response<wire::Ack>, Status> {
         let token = token_of(&request);
-        let mode = AckMode::of(&request)?;
+        let mode = AckMode::of(&request, self.0.default_ack)?;
         let warnings = WarningCollector::new(remote_addr(request.extensions()));
         self.0.report_cache_state(request.into_inner(), token, mode, warnings).await.map(Response::new)
     }
 
     async fn publish_event(&self, request: Request<wire::CacheEvent>) -> Result<Response<wire::Ack>, Status> {
         authorize(&self.0, &request, &request.get_ref().tenant_id, Right::Report)?;
-        let mode = AckMode::of(&request)?;
+        let mode = AckMode::of(&request, self.0.default_ack)?;
         let mut warnings = WarningCollector::new(remote_addr(request.extensions()));
         warnings.check_event(&self.0.node, request.get_ref());
         self.0.publish_event(request.into_inner(), mode).await?;

@@ -8,6 +8,10 @@ use tonic::{Code, Request};
 
 type Client = InferenceCacheClient<Channel>;
 
+async fn start_queued() -> Server {
+    Server::start_with(&[("default_ack", "queued")]).await
+}
+
 async fn early_acks(server: &Server) -> f64 {
     server.metric("prefixd_ingest_early_acks_total").await.unwrap()
 }
@@ -16,6 +20,10 @@ fn in_tier(hash: &str, tier: wire::CacheTier) -> wire::CacheStateUpdate {
     let mut update = update(hash, 100);
     update.prefixes[0].tier = tier.into();
     update
+}
+
+async fn commit(client: &mut Client, update: wire::CacheStateUpdate) {
+    assert!(client.report_cache_state(committed(tokio_stream::once(update))).await.unwrap().into_inner().accepted);
 }
 
 async fn report(client: &mut Client, update: wire::CacheStateUpdate) {
@@ -31,10 +39,10 @@ async fn tier_of(client: &mut Client, hash: &str) -> Option<wire::CacheTier> {
 
 #[tokio::test]
 async fn a_caller_reads_its_own_evictions() {
-    let server = Server::start().await;
+    let server = start_queued().await;
     let mut client = server.client().await;
     for hash in ["a", "b", "c"] {
-        report(&mut client, update(hash, 100)).await;
+        commit(&mut client, update(hash, 100)).await;
     }
     client.publish_event(eviction("a")).await.unwrap();
     assert_eq!(tier_of(&mut client, "a").await, None);
@@ -46,53 +54,41 @@ async fn a_caller_reads_its_own_evictions() {
 }
 
 #[tokio::test]
-async fn the_acknowledgment_of_a_report_covers_earlier_evictions() {
-    let server = Server::start().await;
+async fn a_committed_report_covers_earlier_evictions() {
+    let server = start_queued().await;
     let mut producer = server.client().await;
     let mut gateway = server.client().await;
     for hash in ["gone", "stored again"] {
-        report(&mut producer, update(hash, 100)).await;
+        commit(&mut producer, update(hash, 100)).await;
     }
     for hash in ["gone", "stored again"] {
         producer.publish_event(eviction(hash)).await.unwrap();
     }
-    report(&mut producer, update("stored again", 100)).await;
+    commit(&mut producer, update("stored again", 100)).await;
     assert_eq!(tier_of(&mut gateway, "gone").await, None);
     assert_eq!(tier_of(&mut gateway, "stored again").await, Some(wire::CacheTier::T1));
 }
 
 #[tokio::test]
-async fn only_moves_of_known_entries_to_a_colder_tier_are_acknowledged_early() {
+async fn by_default_every_acknowledgment_follows_the_commit() {
     use wire::CacheTier::{T1, T2, T3};
     let server = Server::start().await;
-    let mut client = server.client().await;
-    let with_stats = wire::CacheStateUpdate { stats: Some(wire::ReplicaStats::default()), ..in_tier("a", T2) };
-    let mut with_new_entry = in_tier("a", T3);
-    with_new_entry.prefixes.extend(in_tier("b", T3).prefixes);
-    for (what, update, is_early) in [
-        ("a new entry", in_tier("a", T2), false),
-        ("a refresh", in_tier("a", T2), false),
-        ("a warmer tier", in_tier("a", T1), false),
-        ("a colder tier", in_tier("a", T2), true),
-        ("the coldest tier", in_tier("a", T3), true),
-        ("a warmer tier", in_tier("a", T1), false),
-        ("stats", with_stats, false),
-        ("a new entry beside a move", with_new_entry, false),
-    ] {
-        let before = early_acks(&server).await;
-        let tier = update.prefixes[0].tier();
-        report(&mut client, update).await;
-        assert_eq!(tier_of(&mut client, "a").await, Some(tier), "{what}");
-        assert_eq!(early_acks(&server).await > before, is_early, "{what}");
+    let mut producer = server.client().await;
+    let mut gateway = server.client().await;
+    for tier in [T1, T2, T3] {
+        report(&mut producer, in_tier("a", tier)).await;
+        assert_eq!(tier_of(&mut gateway, "a").await, Some(tier));
     }
+    producer.publish_event(eviction("a")).await.unwrap();
+    assert_eq!(tier_of(&mut gateway, "a").await, None);
+    assert_eq!(early_acks(&server).await, 0.0);
 }
 
 #[tokio::test]
 async fn a_header_asks_for_the_commit() {
-    let server = Server::start().await;
+    let server = start_queued().await;
     let mut client = server.client().await;
-    report(&mut client, update("a", 100)).await;
-    client.report_cache_state(committed(tokio_stream::once(in_tier("a", wire::CacheTier::T2)))).await.unwrap();
+    commit(&mut client, update("a", 100)).await;
     client.publish_event(committed(eviction("a"))).await.unwrap();
     assert_eq!(tier_of(&mut server.client().await, "a").await, None);
     assert_eq!(early_acks(&server).await, 0.0);
@@ -104,7 +100,7 @@ async fn a_header_asks_for_the_commit() {
 
 #[tokio::test]
 async fn small_reports_are_queued_in_order_if_the_setting_says_so() {
-    let server = Server::start_with(&[("default_ack", "queued")]).await;
+    let server = start_queued().await;
     let mut client = server.client().await;
     report(&mut client, update("gone", 100)).await;
     assert_eq!(early_acks(&server).await, 1.0);
@@ -119,7 +115,7 @@ async fn small_reports_are_queued_in_order_if_the_setting_says_so() {
     let before = early_acks(&server).await;
     let prefixes = (0..513).flat_map(|block| update(&block.to_string(), 100).prefixes).collect();
     report(&mut client, wire::CacheStateUpdate { prefixes, ..update("large", 100) }).await;
-    client.report_cache_state(committed(tokio_stream::once(update("durable", 100)))).await.unwrap();
+    commit(&mut client, update("durable", 100)).await;
     let cleared = wire::CacheEvent { r#type: wire::cache_event::Type::AllCleared.into(), ..eviction("") };
     client.publish_event(cleared).await.unwrap();
     assert_eq!(early_acks(&server).await, before);
@@ -128,7 +124,7 @@ async fn small_reports_are_queued_in_order_if_the_setting_says_so() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_caller_reconnects_for_a_new_peer_and_keeps_its_stream_and_its_evictions() {
     let limits = FixedLimits { rebalance_delay: std::time::Duration::ZERO, ..FixedLimits::default() };
-    let server = Server::start_with_limits(&[], limits).await;
+    let server = Server::start_with_limits(&[("default_ack", "queued")], limits).await;
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", server.bound.grpc)).unwrap();
     let channel = endpoint.user_agent("grpc-test").unwrap().connect_lazy();
     let mut client = InferenceCacheClient::new(channel).send_compressed(tonic::codec::CompressionEncoding::Gzip);
@@ -158,17 +154,4 @@ async fn a_caller_reconnects_for_a_new_peer_and_keeps_its_stream_and_its_evictio
         early_acks(&server).await > before
     })
     .await;
-}
-
-#[tokio::test]
-async fn a_large_demotion_and_a_reset_wait_for_their_commit() {
-    let server = Server::start().await;
-    let mut client = server.client().await;
-    for tier in [wire::CacheTier::T1, wire::CacheTier::T2] {
-        let prefixes = (0..513).flat_map(|block| in_tier(&format!("{block:08}"), tier).prefixes).collect();
-        report(&mut client, wire::CacheStateUpdate { prefixes, ..update("large", 100) }).await;
-    }
-    let cleared = wire::CacheEvent { r#type: wire::cache_event::Type::AllCleared.into(), ..eviction("") };
-    client.publish_event(cleared).await.unwrap();
-    assert_eq!(early_acks(&server).await, 0.0);
 }

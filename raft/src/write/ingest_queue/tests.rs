@@ -1,7 +1,7 @@
 use super::*;
 use crate::write::early_acks::{MAX_OPEN_BLOCKS, MAX_OPEN_TIME};
 use crate::write::error::{CommittedCommand, ProposeError};
-use prefixd_index::delta::{EntryGroup, Event, EventKind, Update};
+use prefixd_index::delta::{Event, EventKind};
 use std::sync::Mutex;
 
 /// Leader with prepared answers that records the batches.
@@ -85,12 +85,7 @@ fn without_leader() -> Arc<Script> {
 }
 
 fn limits(max_pending_bytes: usize) -> IngestLimits {
-    IngestLimits {
-        batch_bytes: 1 << 20,
-        max_pending_bytes,
-        timeout: Duration::from_secs(5),
-        default_ack: DefaultAck::Commit,
-    }
+    IngestLimits { batch_bytes: 1 << 20, max_pending_bytes, timeout: Duration::from_secs(5) }
 }
 
 #[tokio::test]
@@ -234,24 +229,6 @@ async fn an_attempt_counts_against_the_limits_after_its_caller_has_given_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_update_behind_an_open_eviction_of_its_hash_waits_for_its_commit() {
-    let queues = start(&Arc::new(Script::default()));
-    let demote = |hash: &[u8]| {
-        let singles = [(hash, 64)].into_iter().collect();
-        let entries = vec![EntryGroup { adapter: "".into(), tier: 2, chain: None, singles }];
-        let update = Update { entries, ..crate::test_nodes::empty_update("r") };
-        queues.try_submit_early(vec![Delta::Update(update)], Instant::now())
-    };
-    let kind = EventKind::PrefixEvicted { hash: b"evicted".to_vec(), adapter: String::new() };
-    let event = Event { kind, replica: "r".into(), tenant: "t".into(), model: "m".into() };
-    let eviction = queues.try_submit_early(vec![Delta::Event(event)], Instant::now()).unwrap();
-    assert!(demote(b"evicted").is_err());
-    assert!(demote(b"other").is_ok());
-    queues.flush(eviction).await;
-    assert!(demote(b"evicted").is_ok());
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_new_leader_ends_the_pause_between_attempts() {
     let answers = Mutex::new(vec![Err(ProposeError::NotLeader(None)); 5]);
     let script = Arc::new(Script { answers, is_leader_changing: true, ..Script::default() });
@@ -287,7 +264,7 @@ async fn early_acknowledgments_leave_room_for_the_callers_that_wait() {
 #[test]
 fn a_settled_write_settles_no_later_write() {
     let acks = EarlyAcks::default();
-    let open = |deltas: u64| acks.open(0, &vec![delta("r"); deltas as usize], Instant::now(), DefaultAck::Commit);
+    let open = |deltas: u64| acks.open(0, &vec![delta("r"); deltas as usize], Instant::now());
     let first = open(1).unwrap();
     let later = open(MAX_OPEN_BLOCKS - 1).unwrap();
     let first_ack = first.ack;

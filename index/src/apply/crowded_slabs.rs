@@ -30,8 +30,8 @@ impl Index {
         }
     }
 
-    /// Adds a new slab to the eviction orders of its replicas and of its tenant.
-    fn add_to_orders(&mut self, slab: u32) {
+    /// Adds a slab to the eviction orders of its replicas and of its tenant, after it has received keys of other slabs.
+    pub(super) fn add_to_orders(&mut self, slab: u32) {
         let Some(partition) = self.partition_of_slab(slab) else { return };
         let domain = &partition.domain;
         let tenant = domain.tenant.clone();

@@ -13,8 +13,8 @@ use crate::apply::registry::CatalogGuard;
 use crate::catalog::names::{Partition, Replica};
 use crate::digest::EntryDigester;
 use crate::store::{
-    Block, ChainTail, EntryAttributes, EvictionRank, Insertion, OnOlderEntry, OwnerIds, PositionRange, RankBy,
-    SlabPosition,
+    Block, ChainTail, EntryAttributes, EvictionRank, Insertion, MergedSlab, OnOlderEntry, OwnerIds, PositionRange,
+    RankBy, SlabPosition,
 };
 use std::num::NonZeroI32;
 use std::sync::Arc;
@@ -127,6 +127,11 @@ impl Index {
             new_entries += u64::from(edit.added);
         }
         self.edits = edits;
+        // A merge can give a slab an earlier first entry, even if the write has changed no entry.
+        while let Some(MergedSlab { slab, removed_slabs }) = self.store.merged_slabs.pop() {
+            self.add_to_orders(slab);
+            self.compact_after_merge(replica_number, removed_slabs);
+        }
         self.split_crowded_slabs();
         Written { block_count: written_blocks, new_entries }
     }

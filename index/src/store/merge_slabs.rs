@@ -20,6 +20,14 @@ const MAX_SHORT_POSITIONS: u32 = 16;
 /// for each block.
 const MAX_COPY_FACTOR: u32 = 4;
 
+/// The result of a merge.
+pub(crate) struct MergedSlab {
+    /// Number of the slab that now has the keys of all parts.
+    pub(crate) slab: u32,
+    /// Number of parts whose slab numbers became free.
+    pub(crate) removed_slabs: u32,
+}
+
 /// Slab that a single span of one replica covers completely. Only such slabs become *parts* of a merged slab.
 #[derive(Copy, Clone)]
 struct SingleSpanSlab {
@@ -121,8 +129,7 @@ impl Store {
         covers_slab.then_some(SingleSpanSlab { number, granule: slab.granule, width, used, span })
     }
 
-    /// Replaces `parts` with one slab. It takes the number of the oldest part, so that the heaps that order slabs by
-    /// age still have a valid lower bound for it.
+    /// Replaces `parts` with one slab. It takes the number of the oldest part.
     fn merge(&mut self, owner: &OwnerIds, parts: &[SingleSpanSlab]) -> Result<(), OutOfMemory> {
         let Some(oldest) = parts.iter().min_by_key(|part| part.span.seen_us) else { return Ok(()) };
         let shared = Arc::clone(&self.shared);
@@ -138,7 +145,6 @@ impl Store {
         for part in parts {
             if part.number != oldest.number {
                 self.slabs.remove(part.number);
-                self.merged_slabs += 1;
                 self.moves.record(part.number, oldest.number);
             }
             let old = Slab::at(&shared.memory, part.granule);
@@ -150,6 +156,7 @@ impl Store {
             record.granule = granule;
             record.held = merged_positions;
         }
+        self.merged_slabs.push(MergedSlab { slab: oldest.number, removed_slabs: parts.len() as u32 - 1 });
         Ok(())
     }
 

@@ -7,6 +7,7 @@ mod commands;
 mod damage;
 mod deferred_evictions;
 mod engines;
+mod eviction_order;
 mod expiry;
 mod explain;
 mod listing;

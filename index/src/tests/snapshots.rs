@@ -8,7 +8,7 @@ use crate::snapshot::{EntryPage, MAX_RECORD_BYTES};
 use crate::tests::commands::CommandGenerator;
 use crate::{Index, LoadError, RecordDigest, SnapshotAborted, SnapshotLoader, SnapshotRecord};
 
-fn records(index: &mut Index) -> (u128, Vec<SnapshotRecord>) {
+pub(super) fn records(index: &mut Index) -> (u128, Vec<SnapshotRecord>) {
     let info = index.begin_snapshot();
     let mut records = vec![];
     loop {

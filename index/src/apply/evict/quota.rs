@@ -29,6 +29,8 @@ impl PrefixesBySlab {
     /// First prefix of a slab in eviction order.
     fn first(&mut self, store: &Store, slab: u32) -> Option<RankedEntry> {
         if let Some(first) = store.next_to_evict_of_only_span(slab) {
+            // Evictions from this slab now bypass the cache, and a split may reuse its number once it is empty.
+            self.0.remove(&slab);
             return Some(first);
         }
         let prefixes = self.0.entry(slab).or_default();

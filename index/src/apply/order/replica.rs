@@ -79,6 +79,8 @@ impl ReplicaState {
 
     /// Adds a slab to the orders of the replica's slabs. `oldest_us` is the time of its oldest entry there.
     pub(crate) fn add_slab(&mut self, slab: u32, oldest_us: u64) {
+        // The cached entry has a bound for all other slabs, which doesn't cover this one.
+        self.forget_victim_entry();
         self.by_age.push_by_age(slab, oldest_us);
         if let Some(by_accesses) = &mut self.by_accesses {
             by_accesses.push_unranked(slab);
@@ -137,15 +139,11 @@ impl Index {
         let replica = &mut replicas[replica_number];
         let slot = replica.shared.domain_slot();
         let first_rank = |slab, rank_by| store.next_to_evict(slab, slot, rank_by).map(|first| first.rank);
-        let mut becomes_dirty = false;
-        if edit.merged_slabs > 0 {
-            replica.by_age.slabs_merged(edit.merged_slabs);
-            replica.by_age.compact_if_due(|slab| first_rank(slab, RankBy::Age));
-        }
+        // Checked even if the slab needs no new bound: the replica's keys stay exact when its heap is compacted.
+        let mut becomes_dirty = replica.may_precede_keys(seen_us);
         if replica.by_age.needs_bound(edit.prior_oldest_us, seen_us) {
             replica.by_age.push_by_age(edit.slab, seen_us);
             replica.by_age.compact_if_due(|slab| first_rank(slab, RankBy::Age));
-            becomes_dirty = replica.may_precede_keys(seen_us);
         }
         // A refresh with a later time can only raise the rank of the slab.
         let may_lower_rank = edit.added > 0 || edit.prior_newest_us.is_none_or(|newest_us| seen_us <= newest_us);
@@ -156,6 +154,19 @@ impl Index {
         }
         if becomes_dirty {
             self.mark_dirty(replica_number);
+        }
+    }
+
+    /// Drops outdated items from a replica's heaps if there are many, after a merge has removed some of its slabs.
+    pub(crate) fn compact_after_merge(&mut self, replica_number: u32, removed_slabs: u32) {
+        let Self { replicas, store, .. } = self;
+        let replica = &mut replicas[replica_number];
+        let slot = replica.shared.domain_slot();
+        let first_rank = |slab, rank_by| store.next_to_evict(slab, slot, rank_by).map(|first| first.rank);
+        replica.by_age.slabs_merged(removed_slabs);
+        replica.by_age.compact_if_due(|slab| first_rank(slab, RankBy::Age));
+        if let Some(by_accesses) = &mut replica.by_accesses {
+            by_accesses.compact_if_due(|slab| first_rank(slab, RankBy::Accesses));
         }
     }
 

@@ -192,7 +192,7 @@ pub(crate) enum Confidence {
     Ejected,
     /// The engine is draining, or it is registered or listed but its health is unknown.
     Possible,
-    /// It is stuck, or too full to compute a canary.
+    /// It is stuck, too full to compute a canary, or has probably gone.
     NoProgress,
     /// This node couldn't connect to it, or it is stopping. Trying again costs no time.
     Unreachable,
@@ -279,8 +279,9 @@ impl Filters {
 
     fn confidence(self, replica: &Replica, view: &EngineView) -> Confidence {
         let is_vouched_for = self.are_ready || replica.reports == Reports::Current;
-        // An engine that has lost its sidecar and keeps failing has probably gone. Only a success disproves that.
-        if view.keeps_failing && replica.model.is_some() && replica.reports != Reports::Current {
+        // Such an engine has probably gone, so it isn't kept among the better half of the candidates.
+        let is_ejected_without_heartbeats = view.condition == Condition::Ejected && !replica.has_heartbeats();
+        if view.keeps_failing && (replica.has_lost_sidecar() || is_ejected_without_heartbeats) {
             return Confidence::NoProgress;
         }
         match view.condition {

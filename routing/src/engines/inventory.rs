@@ -484,8 +484,9 @@ impl Inventory {
         let mut all = Vec::new();
         index.view.for_each_engine(&self.tenant, |record, state| {
             let mut refusals = Vec::new();
-            let found = self.find_engine(record.clone(), index, Standing::Registered, &mut refusals);
-            if state.status == EngineStatus::Active && !record.registration.info.is_from_node {
+            let standing = if state.status == EngineStatus::Active { Standing::Registered } else { Standing::Inactive };
+            let found = self.find_engine(record.clone(), index, standing, &mut refusals);
+            if standing == Standing::Registered && !record.registration.info.is_from_node {
                 refused.append(&mut refusals);
             }
             let Some(found) = found else { return };

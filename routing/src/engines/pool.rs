@@ -44,6 +44,8 @@ pub(crate) enum Reports {
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
     Registered,
+    /// The cluster has found its sidecar silent, or the sidecar has announced a shutdown.
+    Inactive,
     /// Its registration has expired, but its engine still works.
     Former,
     /// Its producer doesn't register.
@@ -125,7 +127,7 @@ pub(super) struct Registered {
 
 impl Registered {
     fn is_for_gateways_only(&self) -> bool {
-        self.url.is_none() || self.standing != Standing::Registered
+        self.url.is_none() || matches!(self.standing, Standing::Former | Standing::Unregistered)
     }
 
     fn is_from_node(&self) -> bool {
@@ -210,9 +212,19 @@ impl Replica {
         self.engine.address.map(|address| address.to_string()).or_else(by_name)
     }
 
+    /// True if the cluster knows that the replica's sidecar has stopped. Without a quorum, it can't know that.
+    pub(super) fn has_lost_sidecar(&self) -> bool {
+        matches!(self.standing, Standing::Inactive | Standing::Former)
+    }
+
+    /// True if a sidecar's heartbeats show that the engine still runs.
+    pub(super) fn has_heartbeats(&self) -> bool {
+        self.reports == Reports::Current && self.standing == Standing::Registered
+    }
+
     /// See [`crate::engines::inventory::Pools::for_gateways`].
     pub(super) fn is_for_gateways_only(&self) -> bool {
-        self.url.is_none() || self.standing != Standing::Registered
+        self.url.is_none() || matches!(self.standing, Standing::Former | Standing::Unregistered)
     }
 
     /// True if the replica may have cached a prompt that it received at `sent_us`, although the index doesn't show the

@@ -18,6 +18,7 @@ use prefixd_net::keys::ClientId;
 use prefixd_proto::engine::ReportRequest;
 use prefixd_proto::inferencecache::{CacheStateUpdate, PrefixEntry};
 use prefixd_proto::ingest::DropCounts;
+use prefixd_test_support::stub_engine::StubEngine;
 use prefixd_tokenizer::{TokenLimits, Tokenizers};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -172,6 +173,12 @@ impl Site {
     fn report(&mut self, report: ReportRequest) {
         let delta = prefixd_proto::engines::report(report, &mut DropCounts::default()).unwrap();
         self.apply_delta(Delta::Engine(Box::new(delta)));
+    }
+
+    /// Reports a cached prompt as ReportCacheState does.
+    fn report_unregistered(&mut self, replica: &str, prompt: &[u32]) {
+        let delta = prefixd_proto::engines::report(report(replica, prompt), &mut DropCounts::default()).unwrap();
+        self.apply_delta(Delta::Update(delta.update));
     }
 
     fn body(&self, json: &Value) -> RequestBody {
@@ -368,14 +375,48 @@ async fn the_last_known_engines_are_named_without_a_quorum() {
     sleep(3_700 * SECOND).await;
     assert_eq!(site.chosen().await, "a b");
     assert_eq!(site.route(&completion(1)).await.reason, Reason::StaleIndex);
+
+    site.respond("a", &[NO_RESPONSE; 3]).await;
+    assert_eq!(site.chosen().await, "b");
+    sleep(10 * SECOND).await;
+    assert_eq!(site.chosen().await, "a b");
+}
+
+#[tokio::test(start_paused = true)]
+async fn failures_eject_more_than_half_of_the_engines_only_if_they_have_no_heartbeats() {
+    let registered = Site::with_engines(&["a", "b", "c"]);
+    let mut unregistered = Site::new(false);
+    for replica in ["a", "b", "c"] {
+        unregistered.report_unregistered(replica, &tokens(1));
+    }
+    for (site, expected) in [(registered, 2), (unregistered, 1)] {
+        site.respond("b", &[NO_RESPONSE; 3]).await;
+        site.respond("c", &[NO_RESPONSE; 3]).await;
+        assert_eq!(site.chosen().await.split(' ').count(), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_contacted_engine_outlives_its_registration_but_not_for_the_proxy() {
+    let stub = StubEngine::with_model("m");
+    let mut site = Site::new(true);
+    let epoch = site.register("t", "a", &stub.url());
+    site.report(ReportRequest { epoch, leaving: true, ..report("a", &tokens(1)) });
+    let tenant = site.router.pools().default_tenant();
+    site.apply(Command::ClearReplicas(vec![replica_id("t", "a")]));
+    assert_eq!(tenant.fresh_pools().all().count(), 0);
+
+    site.router.pools().wait_for_engines(60 * SECOND).await;
+    assert_eq!(&*site.route(&completion(1)).await.replica.id, "a");
+    tenant.inventory.engines()[0].record_unreachable();
+    assert_eq!(tenant.fresh_pools().len(), 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn replicas_without_an_address_are_named_only_to_gateways_that_can_use_an_id() {
     for may_contact_engines in [false, true] {
         let mut site = Site::new(may_contact_engines);
-        let update = prefixd_proto::engines::report(report("producer", &tokens(2)), &mut DropCounts::default());
-        site.apply_delta(Delta::Update(update.unwrap().update));
+        site.report_unregistered("producer", &tokens(2));
         let route = site.route(&completion(2)).await;
         assert_eq!((&*route.replica.id, route.cached_tokens), ("producer", 640));
 

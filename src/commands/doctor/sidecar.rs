@@ -13,7 +13,7 @@ use std::process::ExitCode;
 use tonic::Code;
 
 /// The problem of an engine for which a sidecar registers no address.
-pub const NO_ADDRESS: &str = "the engine is registered without an address, so the router and the gateways that need \
+pub const NO_ADDRESS: &str = "the engine is registered without an address, so the proxy and the gateways that need \
     one can't use it";
 /// Its fix.
 pub const NAME_THE_ADDRESS: &str = "Start the sidecar with --address and the URL that gateways can reach. A loopback \

@@ -30,6 +30,8 @@ class Driver:
         self.block_tokens: int = settings["block_tokens"]
         self.reporters: dict[str, Any] = {}
         self.events: Any = None
+        # Open requests. Operations apply to the last one.
+        self.requests: list[Any] = []
 
     def hashes(self, tokens: list[int], adapter: str = "") -> dict[str, Any]:
         # The adapter is no part of the hashes.
@@ -89,6 +91,42 @@ class Driver:
         events = [self._result(anext(self.events) if self.is_async else next(self.events)) for _ in range(count)]
         return {"events": [[event.type.name, event.replica_id, event.prefix_hash.hex()] for event in events]}
 
+    def choose(self, path: str, body: str, engines: list[str]) -> dict[str, Any]:
+        self.requests.append(self._in_loop(lambda: self.client.choose(body, path, engines=engines)))
+        return self._describe()
+
+    def first_token(self) -> dict[str, Any]:
+        self._in_loop(self.requests[-1].first_token)
+        return {"ok": True}
+
+    def retry(self, status: int) -> dict[str, Any]:
+        self._result(self.requests[-1].retry(status))
+        return self._describe()
+
+    def complete(self) -> dict[str, Any]:
+        self._in_loop(self.requests.pop().complete)
+        return {"ok": True}
+
+    def cancel(self) -> dict[str, Any]:
+        self._in_loop(self.requests.pop().cancel)
+        return {"ok": True}
+
+    def _describe(self) -> dict[str, Any]:
+        request = self.requests[-1]
+        if request.engine is None:
+            return {"engine": None}
+        names = ("engine", "url", "headers", "is_exact", "reason")
+        return {name: getattr(request, name) for name in names} | {"tokens": [request.prompt_tokens, request.cached_tokens]}
+
+    def _in_loop(self, function: Callable[[], Any]) -> Any:
+        """Runs a function of either client, for asyncio in its event loop."""
+
+        async def run() -> Any:
+            value = function()
+            return await value if inspect.isawaitable(value) else value
+
+        return self._result(run()) if self.is_async else function()
+
     def _result(self, value: Any) -> Any:
         """Returns the result of a call of either client."""
         return asyncio.run_coroutine_threadsafe(value, self.loop).result() if inspect.iscoroutine(value) else value
@@ -115,6 +153,11 @@ def answers(lines: Iterator[str]) -> Iterator[dict[str, Any]]:
         "state": driver.state,
         "events": driver.wait_for_events,
         "start_events": driver.start_events,
+        "choose": driver.choose,
+        "first_token": driver.first_token,
+        "retry": driver.retry,
+        "complete": driver.complete,
+        "cancel": driver.cancel,
     }
     for line in lines:
         arguments = json.loads(line)

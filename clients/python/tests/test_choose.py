@@ -199,10 +199,32 @@ async def test_the_fallback_keeps_conversations_together_and_spreads_load(client
 
 @pytest.mark.parametrize(
     "body",
-    [b"", b"\xff{", b"[" * 100_000, "\ud800", b"[]", *(f'{{"model": [], "messages": {value}}}' for value in ("1", '{"a": 1}', "[1]", "[{}]"))],
+    [
+        b"",
+        b"\xff{",
+        b"[" * 100_000,
+        "\ud800",
+        b"[]",
+        *(f'{{"model": [], "messages": {value}}}' for value in ("1", '{"a": 1}', "[1]", "[{}]")),
+    ],
     ids=range(9),
 )
 async def test_no_prompt_raises_an_exception(client: Any, scripted: FakeNode, body: object) -> None:
     for scripted.code in (None, grpc.StatusCode.INTERNAL):
         assert (await result(client.choose(body, "/\ud800", engines=["a"]))).engine == "a"
         assert (await result(client.choose(token_ids=[-1, "x"], model="m", engines=["a"]))).engine == "a"
+
+
+async def test_requests_do_not_wait_during_an_outage(
+    connect: Callable[..., Any], scripted: FakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = [time.monotonic()]
+    monkeypatch.setattr(_choices, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    client = connect(scripted.address, lookup_timeout=0.1)
+    scripted.code = grpc.StatusCode.UNAVAILABLE
+    assert (await result(client.choose(BODY, CHAT, engines=["x:1"]))).url == "http://x:1"
+    scripted.code = None
+    object.__setattr__(client._config, "lookup_timeout", 10)
+    assert isinstance((await result(client.choose(BODY, CHAT))).error, prefixd.UnavailableError)
+    now[0] += 2
+    assert [(await result(client.choose(BODY, CHAT))).reason for _ in range(2)] == ["r", "r"]

@@ -10,6 +10,7 @@ from prefixd import _messages
 from prefixd._choices import Choices
 from prefixd._chooser import InFlightRequest
 from prefixd._cluster import AsyncCluster
+from prefixd._nodes import Target
 from prefixd._progress import AsyncProgress, Ticket
 from prefixd._proto import gateway_pb2 as pb
 from prefixd.errors import PrefixdError, RefusedError
@@ -87,7 +88,7 @@ class AsyncChosenRequest:
         """
         is_open = self._ticket is not None or self._in_flight is not None
         if self.engine is not None and is_open and (status == 0 or status >= 500):
-            self._choices.avoid(self.engine)
+            self._choices.avoid(self._call.tenant_id, self.engine)
         self._end(pb.Progress.FAILED, status)
 
     async def retry(self, status: int = 0) -> bool:
@@ -124,9 +125,7 @@ class AsyncChosenRequest:
         call.request_id = secrets.randbits(64) or 1
         self._choices.prepare(call, self._excluded)
         try:
-            if len(call.body) > _MAX_BODY_BYTES:
-                raise RefusedError(f"the body exceeds {_MAX_BODY_BYTES} bytes")
-            response, node = await self._cluster.call_any_node(_messages.CHOOSE, call, self._cluster.config.lookup_timeout)
+            response, node = await self._call_nodes()
         except PrefixdError as error:
             # The traceback would keep this request, and so its body, in a reference cycle.
             self.error = error.with_traceback(None)
@@ -139,6 +138,19 @@ class AsyncChosenRequest:
             self._ticket = Ticket(node, call.tenant_id, call.request_id)
             self._progress.open(self._ticket, self)
         return response
+
+    async def _call_nodes(self) -> tuple[pb.ChooseResponse, Target]:
+        if len(self._call.body) > _MAX_BODY_BYTES:
+            raise RefusedError(f"the body exceeds {_MAX_BODY_BYTES} bytes")
+        timeout_s = self._cluster.config.lookup_timeout
+        self._choices.check_outage(timeout_s)
+        try:
+            answer = await self._cluster.call_any_node(_messages.CHOOSE, self._call, timeout_s)
+        except PrefixdError as error:
+            self._choices.record_call(error)
+            raise
+        self._choices.record_call(None)
+        return answer
 
     def _use(self, engine: Engine) -> None:
         self.engine, self.url, self.headers = engine.replica_id, engine.url, dict(engine.headers)

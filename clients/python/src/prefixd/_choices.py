@@ -15,10 +15,13 @@ import xxhash
 from prefixd import _messages
 from prefixd._chooser import EngineChooser, InFlightRequest
 from prefixd._proto import gateway_pb2 as pb
+from prefixd.errors import PrefixdError, UnavailableError
 from prefixd.results import CacheTier, Engine, ReplicaScore, Route
 
 _FAILURE_S = 10.0
 """Time for which all requests avoid a failed engine."""
+_OUTAGE_PAUSE_S = 1.0
+"""Time for which requests skip the nodes after none of them has answered."""
 _MAX_MODELS = 1024
 _TOKEN_BYTES = 4
 """Estimated size of a token in a body."""
@@ -53,7 +56,9 @@ class Choices:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._models: dict[tuple[str, str, str], _Model] = {}
-        self._avoided_until: dict[str, float] = {}
+        self._avoided_until: dict[tuple[str, str], float] = {}
+        # During an outage, the time at which the next request tries the nodes, and the last error.
+        self._outage: tuple[float, str] | None = None
         self._chooser = EngineChooser()
         self.logged_at = -math.inf
         """Time of the last warning about a failed call."""
@@ -65,13 +70,28 @@ class Choices:
         name = guess[1].decode(errors="replace") if guess else call.model
         with self._lock:
             model = self._models.get((call.tenant_id, call.pool, name)) or _Model()
-            avoided = self._avoided()
+            avoided = self._avoided(call.tenant_id)
         if avoided:
             candidates = _candidates(model.engines, call.allowed_engines, excluded)
             if candidates and all(_is_named(engine, avoided) for engine in candidates):
                 avoided = []
         call.excluded_engines[:] = [*excluded, *(engine for engine in avoided if engine not in excluded)]
         call.known_engines_version = model.version
+
+    def check_outage(self, timeout_s: float) -> None:
+        """Raises `UnavailableError` if a request shouldn't wait for the nodes. During an outage, only one at a time does."""
+        with self._lock:
+            if self._outage is None:
+                return
+            next_try_at, message = self._outage
+            if time.monotonic() < next_try_at:
+                raise UnavailableError(message)
+            self._outage = (time.monotonic() + timeout_s, message)
+
+    def record_call(self, error: PrefixdError | None) -> None:
+        """Begins or ends an outage."""
+        with self._lock:
+            self._outage = (time.monotonic() + _OUTAGE_PAUSE_S, str(error)) if isinstance(error, UnavailableError) else None
 
     def learn(self, call: pb.ChooseRequest, response: pb.ChooseResponse) -> None:
         """Keeps the list of engines that a response has."""
@@ -92,10 +112,10 @@ class Choices:
         with self._lock:
             return list(self._models.get((tenant, "", name), _Model()).engines)
 
-    def avoid(self, engine: str) -> None:
+    def avoid(self, tenant: str, engine: str) -> None:
         """Records the failure of an engine. An engine that fails at once has no load, and would attract all requests."""
         with self._lock:
-            self._avoided_until[engine] = time.monotonic() + _FAILURE_S
+            self._avoided_until[tenant, engine] = time.monotonic() + _FAILURE_S
 
     def fall_back(self, call: pb.ChooseRequest, excluded: Collection[str]) -> Fallback | None:
         """Chooses among the last known engines. Returns None if none is left."""
@@ -105,7 +125,7 @@ class Choices:
         with self._lock:
             model = self._models.get((call.tenant_id, call.pool, _model_name(call, body))) or _Model()
             candidates = _candidates(model.engines, call.allowed_engines, excluded)
-            avoided = self._avoided()
+            avoided = self._avoided(call.tenant_id)
             working = [engine for engine in candidates if not _is_named(engine, avoided)]
             engines = {engine.replica_id: engine for engine in working or candidates}
             if not engines:
@@ -129,24 +149,36 @@ class Choices:
         if len(self._models) > _MAX_MODELS:
             del self._models[next(iter(self._models))]
 
-    def _avoided(self) -> list[str]:
+    def _avoided(self, tenant: str) -> list[str]:
         now = time.monotonic()
-        self._avoided_until = {engine: until for engine, until in self._avoided_until.items() if until > now}
-        return list(self._avoided_until)
+        self._avoided_until = {key: until for key, until in self._avoided_until.items() if until > now}
+        return [engine for its_tenant, engine in self._avoided_until if its_tenant == tenant]
 
 
 def _candidates(known: Iterable[Engine], allowed: Collection[str], excluded: Collection[str]) -> list[Engine]:
     """Returns the engines that a request may use. If no allowed engine is known, their names stand for them."""
     engines = [engine for engine in known if not allowed or _is_named(engine, allowed)]
     if not engines:
-        engines = [Engine(name, name.rstrip("/") if "://" in name else "") for name in allowed]
+        engines = [Engine(name, _url_of_name(name)) for name in allowed]
     return [engine for engine in engines if not _is_named(engine, excluded)]
 
 
 def _is_named(engine: Engine, names: Collection[str]) -> bool:
     """Returns true if one of the names is the engine's replica id, URL or HOST:PORT."""
-    address = engine.url.partition("://")[2].partition("/")[0]
-    return any(name and (name == engine.replica_id or name.rstrip("/") in (engine.url, address)) for name in names)
+    address = _host_and_port(engine.url)
+    return any(name == engine.replica_id or (address and _host_and_port(name) == address) for name in names)
+
+
+def _host_and_port(name: str) -> str:
+    # A replica id such as HOST:PORT/1 names one rank of an engine, so only a URL loses its path.
+    return name.partition("://")[2].partition("/")[0] if "://" in name else name
+
+
+def _url_of_name(name: str) -> str:
+    """Returns the URL of an engine that is named by a URL or as HOST:PORT; empty for any other name."""
+    if "://" in name:
+        return name.rstrip("/")
+    return f"http://{name}" if ":" in name and name.rpartition(":")[2].isdecimal() else ""
 
 
 def _parse(body: bytes) -> dict[str, Any]:

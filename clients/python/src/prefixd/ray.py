@@ -1,4 +1,4 @@
-"""Request router for Ray Serve: sends each request to a replica that has the beginning of its prompt.
+"""Request router for Ray Serve: sends each request to the replica that prefixd chooses.
 
 Needs `pip install './clients/python[ray]'`.
 
@@ -9,65 +9,113 @@ Needs `pip install './clients/python[ray]'`.
         )
     )
 
-The engine of a replica must be reported as `serve.get_replica_context().replica_id.unique_id`. If no replica has the prompt, or if it is
-much busier than others, the less busy of two random replicas gets the request.
+The engine of a replica must be reported as `serve.get_replica_context().replica_id.unique_id`. It needs no address.
 """
 
-import random
+import asyncio
+import functools
+import json
 from typing import Any
 
-from ray.serve.request_router import PendingRequest, RequestRouter, RunningReplica
+from ray.serve.request_router import PendingRequest, ReplicaID, RequestRouter, RunningReplica
 
-from prefixd import AsyncClient, Route
+from prefixd import AsyncChosenRequest, AsyncClient
+
+_MAX_REQUEST_S = 600.0
+"""A request no longer counts as load after this time, because Ray doesn't report the end of one that its caller never sends."""
 
 
 class PrefixdRequestRouter(RequestRouter):  # type: ignore[misc]
-    """Asks prefixd about each request. Override `look_up` if prompts are somewhere else than in the first argument."""
+    """Asks prefixd about each request. Override `read_body` if prompts are somewhere else than in the first argument."""
 
-    def initialize_state(self, *, servers: str, model: str, max_imbalance: int = 8, lookup_timeout: float = 0.2, **settings: Any) -> None:
+    def initialize_state(self, *, servers: str, model: str, lookup_timeout: float = 0.5, **settings: Any) -> None:
         """Called by Ray with `request_router_kwargs`.
 
         Args:
             servers: gRPC addresses of all nodes, separated by commas.
             model: Model, as the engines are reported.
-            max_imbalance: Requests that a replica with the prompt may have more than the least busy one.
-            lookup_timeout: Longest duration of a lookup in seconds.
+            lookup_timeout: Longest duration of a choice in seconds.
             **settings: Other settings of `AsyncClient`.
         """
         self.client = AsyncClient(servers, lookup_timeout=lookup_timeout, **settings)
         self.model = model
-        self.max_imbalance = max_imbalance
+        self._requests: dict[str, tuple[AsyncChosenRequest, asyncio.TimerHandle]] = {}
 
-    async def look_up(self, request: PendingRequest) -> Route | None:
-        """Looks up the prompt of a request: its first argument, or the `prompt` of that. It can be a text or token ids."""
-        body = request.args[0] if request.args else next(iter(request.kwargs.values()), None)
-        prompt = body.get("prompt") if isinstance(body, dict) else getattr(body, "prompt", body)
-        adapter = request.metadata.multiplexed_model_id
-        if isinstance(prompt, str):
-            return await self.client.lookup_route(self.model, prompt_text=prompt, adapter=adapter)
-        if isinstance(prompt, list):
-            return await self.client.lookup_route(self.model, prompt, adapter=adapter)
-        return None
+    def read_body(self, request: PendingRequest) -> dict[str, Any]:
+        """Returns the request in the format of the OpenAI API. Its first argument is such a request, messages, a text or token ids."""
+        argument: Any = request.args[0] if request.args else next(iter(request.kwargs.values()), None)
+        if isinstance(argument, str):
+            return {"messages": [{"role": "user", "content": argument}]}
+        if isinstance(argument, list):
+            return {"messages" if argument and isinstance(argument[0], dict) else "prompt": argument}
+        if isinstance(argument, dict):
+            return argument
+        if hasattr(argument, "model_dump"):
+            return dict(argument.model_dump(exclude_unset=True))
+        return {name: getattr(argument, name) for name in ("messages", "tools", "prompt") if getattr(argument, name, None)}
 
     async def choose_replicas(
         self, candidate_replicas: list[RunningReplica], pending_request: PendingRequest | None = None
     ) -> list[list[RunningReplica]]:
-        """Returns groups of replicas, the best first. Called by Ray, again if all of them are busy."""
+        """Returns groups of replicas, the best first. Called by Ray, again if all of them are full."""
         if pending_request is None:
-            return [_two_of(candidate_replicas)]
-        # If all replicas are busy, Ray waits longer and longer between calls of this method.
+            return [candidate_replicas]
+        # If all replicas are full, Ray waits longer and longer between calls of this method.
         pending_request.routing_context.should_backoff = True
-        route = await self.look_up(pending_request)
-        scores = route.replicas if route and route.reason == "PREFIX_MATCH" else ()
-        candidates = {replica.replica_id.unique_id: replica for replica in candidate_replicas}
-        limit = min(map(self._queue_length, candidate_replicas)) + self.max_imbalance
-        hints = [candidates[score.replica_id] for score in scores if score.replica_id in candidates]
-        return [*([hint] for hint in hints if self._queue_length(hint) <= limit), _two_of(candidate_replicas)]
+        request_id = pending_request.metadata.internal_request_id
+        self._end(request_id)
+        available = {replica.replica_id.unique_id: replica for replica in self.select_available_replicas(candidate_replicas)}
+        if not available:
+            return [candidate_replicas]
 
-    def _queue_length(self, replica: RunningReplica) -> int:
-        """Returns the number of requests that the replica had when it was last asked; 0 if that is unknown."""
-        return self._replica_queue_len_cache.get(replica.replica_id) or 0
+        body, path = _encode(self.read_body(pending_request))
+        model = pending_request.metadata.multiplexed_model_id or self.model
+        request = await self.client.choose(body, path, model=model, engines=available)
+        chosen = available.get(request.engine)
+        if chosen is None:
+            request.cancel()
+            return [candidate_replicas]
+        self._requests[request_id] = (request, asyncio.get_running_loop().call_later(_MAX_REQUEST_S, self._end, request_id))
+        pending_request.future.add_done_callback(functools.partial(self._on_assigned, request_id, request))
+        # Ray turns to the second group only if the chosen replica is full or doesn't answer.
+        return [[chosen], [replica for replica in candidate_replicas if replica is not chosen]]
+
+    def on_request_routed(self, pending_request: PendingRequest, replica_id: ReplicaID, result: object) -> None:
+        """Called by Ray. Without a result, the caller sends the request itself, and Ray won't report its end."""
+        if result is None:
+            self._end(pending_request.metadata.internal_request_id)
+
+    def on_request_completed(self, replica_id: ReplicaID, internal_request_id: str) -> None:
+        """Called by Ray at the end of each attempt."""
+        request, _ = self._requests.get(internal_request_id, (None, None))
+        if request is not None and request.engine == replica_id.unique_id:
+            request.complete()
+            self._end(internal_request_id)
+
+    def _on_assigned(self, request_id: str, request: AsyncChosenRequest, replica: "asyncio.Future[RunningReplica]") -> None:
+        """Cancels a choice if the caller has given up, or if Ray has taken another replica."""
+        is_used = not replica.cancelled() and replica.exception() is None and replica.result().replica_id.unique_id == request.engine
+        if not is_used and request_id in self._requests and self._requests[request_id][0] is request:
+            self._end(request_id)
+
+    def _end(self, request_id: str) -> None:
+        """Forgets a request, and cancels it unless its end has been reported."""
+        if request_id in self._requests:
+            request, timer = self._requests.pop(request_id)
+            request.cancel()
+            timer.cancel()
 
 
-def _two_of(replicas: list[RunningReplica]) -> list[RunningReplica]:
-    return random.sample(replicas, min(2, len(replicas)))
+def _encode(fields: dict[str, Any]) -> tuple[str, str]:
+    """Returns the body and the path of a request."""
+    # A router sees no first token, so to prefixd no response is a stream.
+    fields = {name: value for name, value in fields.items() if name not in ("stream", "stream_options")}
+    if "messages" in fields:
+        path = "/v1/messages" if "system" in fields else "/v1/chat/completions"
+    else:
+        path = "/v1/responses" if "input" in fields else "/v1/completions"
+    try:
+        return json.dumps(fields, skipkeys=True, default=lambda _: None), path
+    except (ValueError, RecursionError):
+        # An exception would make Ray keep the request for ever.
+        return "{}", path

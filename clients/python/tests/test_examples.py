@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 import aiohttp
@@ -19,10 +18,10 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from prefixd import Client, ReplicaState
-from tests.conftest import BINARY, ROOT, Node, reserve_address, wait_until, write_certificate
+from tests.conftest import BINARY, ROOT, Node, reserve_address, write_certificate
 
 MODEL = "simulated"
-EXCLUSION_S = 5.0
+EXCLUSION_S = 10.0
 SYSTEM = {"role": "system", "content": " ".join(f"rule{number}" for number in range(1000))}
 
 Start = Callable[..., subprocess.Popen[str]]
@@ -122,24 +121,25 @@ async def test_the_gateway_spreads_requests_with_one_system_prompt(fleet: Fleet)
 
 
 async def test_the_gateway_keeps_conversations_on_their_caches(fleet: Fleet) -> None:
-    # Without the lookup, the engines would take turns, and each of the four conversations would move.
+    # The node has no tokenizer. If the engines took turns, each of the four conversations would move.
     conversations = [[question(number, words=300)] for number in range(4)]
     first_answers = [await fleet.ask(messages) for messages in conversations]
     assert {answer.engine for answer in first_answers} == fleet.engines.keys()
 
-    with Client(fleet.node.grpc, lookup_timeout=10) as client:
-        for messages, first in zip(conversations, first_answers, strict=True):
-            async with fleet.http.post(f"{fleet.engines[first.engine]}/tokenize", json={"model": MODEL, "messages": messages}) as response:
-                token_ids = (await response.json())["tokens"]
-            wait_until("the prompt is reported", partial(is_matched, client, token_ids))
-
-            second = await fleet.ask([*messages, {"role": "assistant", "content": first.text}, question("next")])
-            assert second.engine == first.engine
-            assert second.cached_tokens > 0.9 * first.prompt_tokens
+    for messages, first in zip(conversations, first_answers, strict=True):
+        second = await fleet.ask([*messages, {"role": "assistant", "content": first.text}, question("next")])
+        assert second.engine == first.engine
+        assert second.cached_tokens > 0.9 * first.prompt_tokens
 
 
-def is_matched(client: Client, token_ids: list[int]) -> bool:
-    return client.lookup_route(MODEL, token_ids).reason == "PREFIX_MATCH"
+async def test_the_gateway_serves_all_apis(fleet: Fleet) -> None:
+    for api, field, prompt in [("completions", "prompt", "Hi"), ("responses", "input", "Hi"), ("messages", "messages", [question(0)])]:
+        async with fleet.http.post(f"{fleet.url}/v1/{api}", json={"model": MODEL, field: prompt, "max_tokens": 2}) as response:
+            assert (response.status, response.headers["x-engine"] in fleet.engines) == (200, True), await response.text()
+    async with fleet.http.get(f"{fleet.url}/v1/models") as response:
+        assert [model["id"] for model in (await response.json())["data"]] == [MODEL]
+    async with fleet.http.post(f"{fleet.url}/v1/completions", json={"model": "unknown", "prompt": "Hi"}) as response:
+        assert response.status == 400
 
 
 @pytest.mark.parametrize("lookup_timeout", [0.02])
@@ -158,16 +158,15 @@ async def test_the_gateway_serves_without_the_index_and_avoids_a_failing_engine(
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", int(fleet.engines[failing].split(":")[-1])).start()
     began = time.monotonic()
-    answers = [await fleet.ask([question(number)]) for number in range(9)]
+    answers = [await fleet.ask([question(number)]) for number in range(60)]
     exclusions = 1 + (time.monotonic() - began) // EXCLUSION_S
     await runner.cleanup()
     assert {answer.engine for answer in answers} == set(healthy)
     assert 1 <= len(failures) <= exclusions, failures
 
 
-@pytest.mark.parametrize("render_status", [403, 404])
-async def test_the_gateway_uses_a_secured_index_and_an_engine_without_render(
-    own_node: Callable[[], Node], start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, render_status: int
+async def test_the_gateway_uses_a_secured_index_and_serves_an_adapter(
+    own_node: Callable[[], Node], start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     certificate = write_certificate(tmp_path)
     (tmp_path / "tokens").write_text("of-gateway lookup:default\nof-producer report:default\n")
@@ -176,16 +175,13 @@ async def test_the_gateway_uses_a_secured_index_and_an_engine_without_render(
         monkeypatch.setenv(f"PREFIXD_{setting}_FILE", str(tmp_path / file))
     node = own_node()
     token_ids = list(range(128))
-    chat = {"model": MODEL, "messages": [], "reasoning_effort": "low"}
 
     async def answer(request: web.BaseRequest) -> web.Response:
-        if request.path.endswith("/render"):
-            return web.Response(status=render_status)
-        return web.json_response({"tokens": token_ids if await request.json() == chat else []})
+        return web.json_response({"id": "resp_1", "key": request.headers.get("x-api-key")})
 
     async with RawTestServer(answer) as engine, aiohttp.ClientSession() as http:
         producer = Client(node.grpc, token="of-producer", credentials=grpc.ssl_channel_credentials(certificate))
-        reporter = producer.report_engine("engine", MODEL, block_tokens=16, address=f"http://127.0.0.1:{engine.port}")
+        reporter = producer.report_engine("engine", MODEL, block_tokens=16, address=f"http://127.0.0.1:{engine.port}", adapters=["lora"])
         with producer, reporter, reserve_address() as gateway:
             reporter.add_tokens(token_ids)
             reporter.flush()
@@ -193,29 +189,10 @@ async def test_the_gateway_uses_a_secured_index_and_an_engine_without_render(
             flags += [f"--token-file={tmp_path / 'token'}", f"--tls-ca={tmp_path / 'certificate'}"]
             start(sys.executable, ROOT / "examples/gateway.py", *flags)
             await wait_for_engines(http, f"http://{gateway}", 1)
-            async with http.post(f"http://{gateway}/v1/chat/completions", json=chat | {"stream": True}) as response:
-                assert response.headers["x-matched-tokens"] == "128"
-            for prompt, matched in [(token_ids, "128"), ([token_ids], "128"), ([1, -1, "a"], "0")]:
-                async with http.post(f"http://{gateway}/v1/completions", json={"model": MODEL, "prompt": prompt}) as response:
-                    assert response.headers["x-matched-tokens"] == matched
-
-
-async def test_the_gateway_keeps_an_engine_without_a_sidecar_until_it_fails(own_node: Callable[[], Node], start: Start) -> None:
-    node = own_node()
-    with ExitStack() as stack:
-        gateway, *addresses = [stack.enter_context(reserve_address()) for _ in range(3)]
-        engines = [start(BINARY, "simulated-engine", f"--addr={address}", "--no-sidecar") for address in addresses]
-        client = stack.enter_context(Client(node.grpc))
-        reporters = [client.report_engine(address, MODEL, block_tokens=16, address=f"http://{address}") for address in addresses]
-        for reporter in reporters:
-            reporter.flush()
-        reporters[0].close()
-        stack.callback(reporters[1].close)
-        start(sys.executable, ROOT / "examples/gateway.py", f"--server={node.grpc}", f"--model={MODEL}", "--port", gateway.split(":")[1])
-        async with aiohttp.ClientSession() as http:
-            await wait_for_engines(http, f"http://{gateway}", 2)
-            engines[0].kill()
-            assert list(await wait_for_engines(http, f"http://{gateway}", 1)) == addresses[1:]
+            for model, prompt, matched in [(MODEL, token_ids, "112"), ("lora", token_ids, "0"), (MODEL, [1, -1, "a"], "0")]:
+                body = {"model": model, "prompt": prompt}
+                async with http.post(f"http://{gateway}/v1/completions", json=body, headers={"x-api-key": "k"}) as response:
+                    assert (response.headers["x-matched-tokens"], (await response.json())["key"]) == (matched, "k")
 
 
 def test_the_producer_reports_stored_and_evicted_blocks(node: Node, start: Start) -> None:

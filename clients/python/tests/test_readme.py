@@ -3,18 +3,19 @@
 import contextlib
 import io
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
 
 import prefixd
-from tests.conftest import ROOT, Node
+from tests.conftest import BINARY, ROOT, Node, wait_until
 
 
-def run_examples(page: Path, node: Node) -> dict[str, object]:
+def run_examples(page: Path, node: Node, engine: str = "") -> dict[str, object]:
     """Runs the Python blocks of a page, compares what they print with their comments, and returns their variables."""
     # A node that routes connects to the registered engines, and tests stay on loopback.
-    content = page.read_text().replace("10.0.0.7:8000", "127.0.0.1:1")
+    content = page.read_text().replace("10.0.0.7:8000", "127.0.0.1:1").replace("127.0.0.1:8002", engine)
     blocks = re.findall(r"^```python( no-run)?\n(.*?)^```", content, re.DOTALL | re.MULTILINE)
     assert blocks
     names: dict[str, object] = {}
@@ -41,9 +42,18 @@ def test_examples_print_what_they_say(node: Node, tmp_path: Path, monkeypatch: p
         names[name].close()  # type: ignore[attr-defined]
 
 
-@pytest.mark.parametrize("guide", ["write-a-gateway.md", "write-a-producer.md"])
-def test_the_examples_of_a_guide_print_what_they_say(node: Node, guide: str) -> None:
-    run_examples(ROOT / "docs/index" / guide, node)
+def test_the_examples_for_a_producer_print_what_they_say(node: Node) -> None:
+    run_examples(ROOT / "docs/index/write-a-producer.md", node)
+
+
+def test_the_example_for_a_gateway_routes_a_request(node: Node, unused_address: str) -> None:
+    command = [BINARY, "simulated-engine", f"--addr={unused_address}", f"--server={node.grpc}", "--tenant=write-a-gateway"]
+    with subprocess.Popen(command) as engine, prefixd.Client(node.grpc, tenant="write-a-gateway") as client:
+        try:
+            wait_until("the engine is registered", lambda: client.list_engines("simulated"))
+            run_examples(ROOT / "docs/index/write-a-gateway.md", node, unused_address)
+        finally:
+            engine.kill()
 
 
 def test_the_gateway_of_the_first_page_chooses_the_engine_with_the_prefix(node: Node) -> None:

@@ -16,7 +16,7 @@ from google.protobuf.message import Message
 import prefixd
 from prefixd import _choices, _progress
 from prefixd._proto import gateway_pb2 as pb
-from tests.conftest import result
+from tests.conftest import Node, result
 from tests.fake_node import FakeNode
 
 CHAT = "/v1/chat/completions"
@@ -228,3 +228,11 @@ async def test_requests_do_not_wait_during_an_outage(
     assert isinstance((await result(client.choose(BODY, CHAT))).error, prefixd.UnavailableError)
     now[0] += 2
     assert [(await result(client.choose(BODY, CHAT))).reason for _ in range(2)] == ["r", "r"]
+
+
+async def test_a_first_body_that_is_too_large_gets_an_engine(connect: Callable[..., Any], node: Node) -> None:
+    with prefixd.Client(node.grpc, tenant="large") as producer:
+        producer.report_blocks("a", "m", prefixd.block_hashes(range(16), 16), 16)
+    client = connect(node.grpc, tenant="large", lookup_timeout=10)
+    async with choose(client, {"model": "m", "prompt": "x" * (9 << 20)}, "/v1/completions") as request:
+        assert request.engine == "a"

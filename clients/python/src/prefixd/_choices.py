@@ -155,6 +155,12 @@ class Choices:
         return [engine for its_tenant, engine in self._avoided_until if its_tenant == tenant]
 
 
+def drop_body(call: pb.ChooseRequest) -> None:
+    """Replaces the body of a call with the name of its model."""
+    call.model = _model_name(call, _parse(call.body)).encode(errors="replace").decode()
+    call.body = b""
+
+
 def _candidates(known: Iterable[Engine], allowed: Collection[str], excluded: Collection[str]) -> list[Engine]:
     """Returns the engines that a request may use. If no allowed engine is known, their names stand for them."""
     engines = [engine for engine in known if not allowed or _is_named(engine, allowed)]

@@ -6,8 +6,10 @@ import time
 from collections.abc import Iterable
 from types import TracebackType
 
+import grpc
+
 from prefixd import _messages
-from prefixd._choices import Choices
+from prefixd._choices import Choices, drop_body
 from prefixd._chooser import InFlightRequest
 from prefixd._cluster import Cluster
 from prefixd._nodes import Target
@@ -114,6 +116,10 @@ class ChosenRequest:
             self._use(fallback.engine)
             self._in_flight = fallback.in_flight
             self.prompt_tokens, self.cached_tokens, self.is_exact, self.reason = fallback.prompt_tokens, 0, False, "fallback"
+        elif self._is_body_too_large():
+            # No engine is known, and the nodes can name one without the prompt.
+            drop_body(self._call)
+            self._choose()
         else:
             self.engine, self.url, self.headers = None, "", {}
 
@@ -149,6 +155,11 @@ class ChosenRequest:
             raise
         self._choices.record_call(None)
         return answer
+
+    def _is_body_too_large(self) -> bool:
+        cause = self.error.__cause__ if self.error else None
+        is_refused = isinstance(cause, grpc.RpcError) and cause.code() is grpc.StatusCode.OUT_OF_RANGE
+        return len(self._call.body) > (0 if is_refused else _MAX_BODY_BYTES)
 
     def _use(self, engine: Engine) -> None:
         self.engine, self.url, self.headers = engine.replica_id, engine.url, dict(engine.headers)

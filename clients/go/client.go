@@ -11,8 +11,9 @@ import (
 
 // Client is a client of a cluster. It is safe for concurrent use.
 type Client struct {
-	config Config
-	nodes  *nodeSet
+	config   Config
+	nodes    *nodeSet
+	fallback *fallback
 }
 
 // New returns a client. It connects when it is used. The error is a [*ConfigError].
@@ -25,7 +26,7 @@ func New(config Config) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Client{config: config, nodes: nodes}, nil
+	return &Client{config: config, nodes: nodes, fallback: newFallback()}, nil
 }
 
 // bearerToken adds a token to the headers of all calls.

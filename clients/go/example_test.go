@@ -5,11 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"net/http"
 	"os"
 	"strings"
 	"time"
 
 	prefixd "prefixd.invalid/client"
+	"prefixd.invalid/client/gateway"
 	"prefixd.invalid/client/inferencecache"
 )
 
@@ -45,6 +47,42 @@ func Example() {
 		fmt.Println(replica.ReplicaId, "has", replica.MatchedTokens, "tokens")
 	}
 	// Output: engine-1 has 64 tokens
+}
+
+func ExampleClient_Choose() {
+	ctx := context.Background()
+	client, err := prefixd.New(prefixd.Config{Servers: strings.Split(os.Getenv("PREFIXD_SERVER"), ",")})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer client.Close()
+	replica := &inferencecache.RegisteredReplica{ReplicaId: "engine-7", HashScheme: "vllm", BlockTokens: 16}
+	reporter := client.ReportEngine("default", "gemma", replica)
+	defer reporter.Close()
+	reporter.AddTokens(make([]uint32, 64), prefixd.PromptOptions{})
+	if err := reporter.Flush(ctx); err != nil {
+		log.Fatal(err)
+	}
+	send := func(engine *gateway.Engine, body []byte) int {
+		fmt.Println("send the request to", engine.ReplicaId)
+		return http.StatusOK
+	}
+	body := []byte(`{"model": "gemma", "messages": [{"role": "user", "content": "Hello"}]}`)
+
+	request := client.Choose(ctx, &gateway.ChooseRequest{TenantId: "default", Path: "/v1/chat/completions", Body: body})
+	defer request.Close()
+	for request.Engine != nil {
+		// send is your HTTP call to Engine.Url, with Engine.Headers. It returns the status, or 0 without a response.
+		status := send(request.Engine, body)
+		if status == http.StatusOK {
+			request.FirstToken() // when the first token of a stream arrives
+			request.Complete()   // when the response ends
+			return
+		}
+		request.Retry(ctx, status)
+	}
+	fmt.Println("no engine:", request.Reason)
+	// Output: send the request to engine-7
 }
 
 func ExampleEngineChooser() {

@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/resolver/manual"
 
 	"prefixd.invalid/client/engine"
+	"prefixd.invalid/client/gateway"
 	"prefixd.invalid/client/inferencecache"
 )
 
@@ -72,6 +73,9 @@ type node struct {
 	connection *grpc.ClientConn
 	cache      inferencecache.InferenceCacheClient
 	engines    engine.EngineReportsClient
+	gateway    gateway.GatewayClient
+	// progress has the requests whose engines this node has chosen.
+	progress *progressQueue
 }
 
 func newNodeSet(config *Config) (*nodeSet, error) {
@@ -256,5 +260,7 @@ func newNode(name, address string, config *Config) (*node, error) {
 		connection: connection,
 		cache:      inferencecache.NewInferenceCacheClient(connection),
 		engines:    engine.NewEngineReportsClient(connection),
+		gateway:    gateway.NewGatewayClient(connection),
+		progress:   newProgressQueue(),
 	}, nil
 }

@@ -9,10 +9,12 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"maps"
 	"os"
 	"slices"
 
 	prefixd "prefixd.invalid/client"
+	"prefixd.invalid/client/gateway"
 	"prefixd.invalid/client/inferencecache"
 )
 
@@ -31,6 +33,10 @@ type operation struct {
 	Count     int      `json:"count"`
 	Listing   bool     `json:"listing"`
 	HasParent bool     `json:"has_parent"`
+	Path      string   `json:"path"`
+	Body      string   `json:"body"`
+	Engines   []string `json:"engines"`
+	Status    int      `json:"status"`
 }
 
 type answer map[string]any
@@ -40,6 +46,8 @@ type driver struct {
 	client    *prefixd.Client
 	reporters map[string]*prefixd.Reporter
 	events    *prefixd.Stream[inferencecache.CacheEvent]
+	// requests are open. Operations apply to the last one.
+	requests []*prefixd.ChosenRequest
 }
 
 func main() {
@@ -108,8 +116,54 @@ func (d *driver) run(ctx context.Context, operation operation) (answer, error) {
 		return answer{"ok": true}, d.startEvents(ctx, operation.Listing)
 	case "events":
 		return d.receiveEvents(ctx, operation.Count)
+	case "choose":
+		request := d.client.Choose(ctx, &gateway.ChooseRequest{
+			TenantId: d.Tenant, Path: operation.Path, Body: []byte(operation.Body), AllowedEngines: operation.Engines,
+		})
+		d.requests = append(d.requests, request)
+		return describe(request), nil
+	case "first_token", "retry", "complete", "cancel":
+		return d.advance(ctx, operation), nil
 	}
 	return nil, fmt.Errorf("unknown operation %q", operation.Op)
+}
+
+// advance reports the progress of the last open request.
+func (d *driver) advance(ctx context.Context, operation operation) answer {
+	last := len(d.requests) - 1
+	request := d.requests[last]
+	switch operation.Op {
+	case "first_token":
+		request.FirstToken()
+	case "retry":
+		if !request.Retry(ctx, operation.Status) {
+			return answer{"engine": nil}
+		}
+		return describe(request)
+	case "complete":
+		request.Complete()
+		fallthrough
+	case "cancel":
+		request.Close()
+		d.requests = d.requests[:last]
+	}
+	return answer{"ok": true}
+}
+
+func describe(request *prefixd.ChosenRequest) answer {
+	if request.Engine == nil {
+		return answer{"engine": nil}
+	}
+	headers := map[string]string{}
+	maps.Copy(headers, request.Engine.Headers)
+	return answer{
+		"engine":   request.Engine.ReplicaId,
+		"url":      request.Engine.Url,
+		"headers":  headers,
+		"tokens":   []int{request.PromptTokens, request.CachedTokens},
+		"is_exact": request.IsExact,
+		"reason":   request.Reason,
+	}
 }
 
 func (d *driver) reporter(replica string) *prefixd.Reporter {

@@ -1,0 +1,127 @@
+package prefixd
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"prefixd.invalid/client/gateway"
+)
+
+const (
+	// Further events are dropped while this many are queued for a node.
+	maxQueuedEvents = 16384
+	// Most events in one call.
+	maxEventsPerCall = 4096
+	// Time for which events are collected before they are sent.
+	progressDelay = 10 * time.Millisecond
+	// Time between two reports that a request is still in flight.
+	runningInterval = 5 * time.Second
+)
+
+// progressQueue has the open requests of one node, and their unsent events. It is safe for concurrent use.
+type progressQueue struct {
+	// changed wakes the sender when an event is queued.
+	changed chan struct{}
+
+	mu sync.Mutex
+	// open has the tenant of each open request.
+	open map[uint64]string
+	// queued has the events of each tenant, oldest first.
+	queued      map[string][]*gateway.Progress
+	queuedCount int
+	hasSender   bool
+}
+
+func newProgressQueue() *progressQueue {
+	return &progressQueue{
+		changed: make(chan struct{}, 1),
+		open:    map[uint64]string{},
+		queued:  map[string][]*gateway.Progress{},
+	}
+}
+
+// add adds an open request. It returns true if the caller must start a sender.
+func (q *progressQueue) add(requestID uint64, tenant string) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.open[requestID] = tenant
+	hadSender := q.hasSender
+	q.hasSender = true
+	return !hadSender
+}
+
+// push queues an event of an open request. An end closes the request, even if the queue is full.
+func (q *progressQueue) push(progress *gateway.Progress) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	tenant, isOpen := q.open[progress.RequestId]
+	if progress.Event != gateway.Progress_FIRST_TOKEN {
+		delete(q.open, progress.RequestId)
+	}
+	if isOpen && q.queuedCount < maxQueuedEvents {
+		q.queued[tenant] = append(q.queued[tenant], progress)
+		q.queuedCount++
+	}
+	select {
+	case q.changed <- struct{}{}:
+	default:
+	}
+}
+
+// take removes the queued events, and returns them as calls. listsOpen adds RUNNING for each open request.
+func (q *progressQueue) take(listsOpen bool) []*gateway.ReportProgressRequest {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if listsOpen {
+		for id, tenant := range q.open {
+			q.queued[tenant] = append(q.queued[tenant], &gateway.Progress{RequestId: id, Event: gateway.Progress_RUNNING})
+		}
+	}
+	var calls []*gateway.ReportProgressRequest
+	for tenant, events := range q.queued {
+		for batch := range slices.Chunk(events, maxEventsPerCall) {
+			calls = append(calls, &gateway.ReportProgressRequest{TenantId: tenant, Progress: batch})
+		}
+	}
+	clear(q.queued)
+	q.queuedCount = 0
+	return calls
+}
+
+// stopIfIdle returns true if nothing is open or queued. The sender must then end.
+func (q *progressQueue) stopIfIdle() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.hasSender = len(q.open) > 0 || q.queuedCount > 0
+	return !q.hasSender
+}
+
+// sendProgress sends the progress of one node's requests, until none is open or the client is closed.
+func (c *Client) sendProgress(node *node) {
+	release := c.nodes.hold(node)
+	defer release()
+	runningAt := time.Now().Add(runningInterval)
+	for !node.progress.stopIfIdle() {
+		select {
+		case <-node.progress.changed:
+			time.Sleep(progressDelay)
+		case <-time.After(time.Until(runningAt)):
+		case <-c.nodes.ctx.Done():
+			return
+		}
+		listsOpen := !time.Now().Before(runningAt)
+		if listsOpen {
+			runningAt = time.Now().Add(runningInterval)
+		}
+		for _, batch := range node.progress.take(listsOpen) {
+			ctx, cancel := context.WithTimeout(c.nodes.ctx, c.config.ReadTimeout)
+			if _, err := node.gateway.ReportProgress(ctx, batch); err != nil {
+				slog.Debug("prefixd: a node has not accepted the progress of requests", "node", node.server, "error", err)
+			}
+			cancel()
+		}
+	}
+}

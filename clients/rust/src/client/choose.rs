@@ -151,10 +151,10 @@ impl Client {
     }
 }
 
-/// Returns a request for the same engines whose prompt is a single token.
+/// Returns a request for the same engines that has no prompt.
 fn without_prompt(request: &ChooseRequest, model: &ModelKey) -> ChooseRequest {
     let model = String::from_utf8_lossy(&model.model).into_owned();
-    ChooseRequest { path: String::new(), body: Default::default(), token_ids: vec![0], model, ..request.clone() }
+    ChooseRequest { body: Default::default(), token_ids: Vec::new(), model, ..request.clone() }
 }
 
 impl ChosenRequest {

@@ -14,9 +14,9 @@ const STALL_LIMIT: Duration = Duration::from_millis(4_500);
 const SLOW_COMMIT: Duration = Duration::from_secs(3);
 
 /// Runs the same steps with all clients at a time. Each client has nodes of its own.
-async fn with_nodes(
+pub async fn with_nodes<const NODES: usize>(
     languages: &[Language],
-    behaviors: [Behavior; 3],
+    behaviors: [Behavior; NODES],
     steps: impl AsyncFn(&mut Driver, &[Arc<FakeNode>]),
 ) {
     let mut setups = Vec::new();

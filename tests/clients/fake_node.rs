@@ -1,5 +1,7 @@
-//! A node whose staleness and speed a test controls. It accepts every write, and names itself in each lookup.
+//! A node whose staleness and speed a test controls. It accepts every write, and names itself in each lookup
+//! and choice.
 
+use crate::fake_gateway::FakeGateway;
 use bytes::Bytes;
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream};
@@ -10,7 +12,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
+use tonic::Code;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
+
+/// Larger requests are rejected.
+pub const MAX_MESSAGE_BYTES: usize = 1 << 20;
+/// A gRPC message begins with a flag for compression, and its length.
+const MESSAGE_HEADER_BYTES: usize = 5;
 
 /// How a node treats calls.
 #[derive(Clone, Copy)]
@@ -21,6 +29,10 @@ pub enum Behavior {
     Slow(Duration),
     /// Answers pings, but no calls.
     Silent,
+    /// Answers all calls except ReportProgress.
+    StallingProgress,
+    /// Is of a release without Choose.
+    WithoutGateway,
     /// Sends GOAWAY with each answer.
     Closing,
     /// Fails one call, and is healthy afterwards.
@@ -45,13 +57,19 @@ pub struct FakeNode {
     pub address: String,
     behavior: Mutex<Behavior>,
     calls: AtomicUsize,
+    gateway: Mutex<FakeGateway>,
 }
 
 impl FakeNode {
     pub async fn start(behavior: Behavior) -> Arc<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let node = Arc::new(Self { address, behavior: Mutex::new(behavior), calls: AtomicUsize::new(0) });
+        let node = Arc::new(Self {
+            address,
+            behavior: Mutex::new(behavior),
+            calls: AtomicUsize::new(0),
+            gateway: Mutex::default(),
+        });
         let server = Arc::clone(&node);
         tokio::spawn(async move {
             while let Ok((tcp, _)) = listener.accept().await {
@@ -70,6 +88,11 @@ impl FakeNode {
         self.calls.load(Ordering::SeqCst)
     }
 
+    /// Returns the choices and the progress that the node has received.
+    pub fn gateway(&self) -> FakeGateway {
+        self.gateway.lock().unwrap().clone()
+    }
+
     async fn serve(self: Arc<Self>, tcp: TcpStream) -> Result<(), h2::Error> {
         tcp.set_nodelay(true).unwrap();
         let mut connection = h2::server::handshake(tcp).await?;
@@ -83,15 +106,19 @@ impl FakeNode {
             if matches!(behavior, Behavior::FailingOnce(_)) {
                 self.set(Behavior::Healthy);
             }
-            let message = self.message(request.uri().path());
-            tokio::spawn(answer(request, respond, behavior, message));
+            tokio::spawn(answer(Arc::clone(&self), request, respond, behavior));
         }
         Ok(())
     }
 
     /// Returns the encoded response to a call.
-    fn message(&self, path: &str) -> Vec<u8> {
-        match path.rsplit('/').next().unwrap() {
+    fn message(&self, method: &str, request: &[u8]) -> Vec<u8> {
+        match method {
+            "Choose" => self.gateway.lock().unwrap().choose(request, &self.address).encode_to_vec(),
+            "ReportProgress" => {
+                self.gateway.lock().unwrap().report_progress(request);
+                Vec::new()
+            }
             "LookupRoute" => {
                 LookupRouteResponse { reason_code: self.address.clone(), ..Default::default() }.encode_to_vec()
             }
@@ -104,18 +131,29 @@ impl FakeNode {
 }
 
 async fn answer(
+    node: Arc<FakeNode>,
     request: Request<RecvStream>,
     mut respond: SendResponse<Bytes>,
     behavior: Behavior,
-    message: Vec<u8>,
 ) -> Result<(), h2::Error> {
+    let method = request.uri().path().rsplit('/').next().unwrap().to_owned();
     let mut body = request.into_body();
+    let mut received = Vec::new();
     while let Some(data) = body.data().await {
-        body.flow_control().release_capacity(data?.len())?;
+        let data = data?;
+        body.flow_control().release_capacity(data.len())?;
+        received.extend_from_slice(&data);
+        if received.len() > MAX_MESSAGE_BYTES {
+            return refuse(respond, Code::OutOfRange);
+        }
     }
+    let Some(request) = received.get(MESSAGE_HEADER_BYTES..) else { return refuse(respond, Code::Internal) };
+    let message = node.message(&method, request);
     let mut stale_ms = 0_u64;
     match behavior {
-        Behavior::Healthy | Behavior::Closing => {}
+        Behavior::StallingProgress if method == "ReportProgress" => std::future::pending::<()>().await,
+        Behavior::WithoutGateway if method == "Choose" => return refuse(respond, Code::Unimplemented),
+        Behavior::Healthy | Behavior::Closing | Behavior::StallingProgress | Behavior::WithoutGateway => {}
         Behavior::Stale(ms) => stale_ms = ms,
         Behavior::Slow(delay) => tokio::time::sleep(delay).await,
         Behavior::Silent => std::future::pending::<()>().await,
@@ -123,7 +161,6 @@ async fn answer(
     }
     let head = Response::builder().header("content-type", "application/grpc").header("x-prefixd-stale-ms", stale_ms);
     let mut stream = respond.send_response(head.body(()).unwrap(), false)?;
-    // A gRPC message begins with a flag for compression, and its length.
     let mut frame = vec![0_u8];
     frame.extend(u32::try_from(message.len()).unwrap().to_be_bytes());
     frame.extend(message);
@@ -131,6 +168,11 @@ async fn answer(
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
     stream.send_trailers(trailers)
+}
+
+fn refuse(mut respond: SendResponse<Bytes>, code: Code) -> Result<(), h2::Error> {
+    let head = Response::builder().header("content-type", "application/grpc").header("grpc-status", code as i32);
+    respond.send_response(head.body(()).unwrap(), true).map(drop)
 }
 
 async fn fail(mut respond: SendResponse<Bytes>, failure: ProxyFailure) -> Result<(), h2::Error> {

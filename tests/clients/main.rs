@@ -2,9 +2,11 @@
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
 
+mod choose;
 mod driver;
 mod events;
 mod failover;
+mod fake_gateway;
 mod fake_node;
 mod faults;
 mod hashes;
@@ -16,6 +18,18 @@ macro_rules! cases {
         mod $module {
             use crate::driver::Language::*;
 
+            cases!($(#[$attribute])* choose::a_body_that_is_too_large_gets_an_engine, $languages);
+            cases!($(#[$attribute])* choose::a_choice_sends_the_unchanged_request, $languages);
+            cases!($(#[$attribute])* choose::a_failed_engine_is_avoided_unless_no_other_is_left, $languages);
+            cases!($(#[$attribute])* choose::a_first_body_that_is_too_large_gets_an_engine, $languages);
+            cases!($(#[$attribute])* choose::a_retry_names_another_engine, $languages);
+            cases!($(#[$attribute])* choose::an_outage_delays_few_requests, $languages);
+            cases!($(#[$attribute])* choose::overlapping_attempts_have_the_same_request_id, $languages);
+            cases!($(#[$attribute])* choose::progress_reaches_the_node_that_answered, $languages);
+            cases!($(#[$attribute])* choose::stalled_progress_delays_no_request, $languages);
+            cases!($(#[$attribute])* choose::the_allowed_engines_serve_with_an_old_node, $languages);
+            cases!($(#[$attribute])* choose::the_allowed_engines_serve_without_any_node, $languages);
+            cases!($(#[$attribute])* choose::the_known_engines_serve_while_no_node_answers, $languages);
             cases!($(#[$attribute])* events::a_copy_is_exact_after_a_wipe, $languages);
             cases!($(#[$attribute])* events::a_wipe_before_the_first_event_is_a_gap, $languages);
             cases!($(#[$attribute])* events::events_arrive_once_and_in_order_while_nodes_fail, $languages);

@@ -1,0 +1,264 @@
+//! The rules of "Choosing an engine" in `docs/index/client-failover.md`.
+
+use crate::driver::{BLOCK_TOKENS, Driver, Language, each, unused_servers};
+use crate::failover::with_nodes;
+use crate::fake_gateway::{ENGINES, ENGINES_VERSION, engine};
+use crate::fake_node::{Behavior, FakeNode, MAX_MESSAGE_BYTES};
+use prefixd_harness::cluster::WAIT_LIMIT;
+use prefixd_proto::gateway::progress::Event;
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+const PATH: &str = "/v1/chat/completions";
+/// Longest time for 20 requests. Waiting for one timeout in each would take 40 s, and the machine may be busy.
+const STALL_LIMIT: Duration = Duration::from_secs(10);
+
+/// Returns a body that changes if it is parsed and written again.
+fn body(text: &str) -> String {
+    format!(r#"{{ "messages": [{{"role":"user", "content":"{text}"}}],  "model":"m" }}"#)
+}
+
+fn choose(text: &str) -> Value {
+    json!({"op": "choose", "path": PATH, "body": body(text), "engines": []})
+}
+
+/// Returns the operation that retries the last request. The status 0 stands for no response.
+fn retry(status: u16) -> Value {
+    json!({"op": "retry", "status": status})
+}
+
+async fn report(driver: &mut Driver, event: &str) {
+    driver.run(json!({"op": event})).await;
+}
+
+async fn expect_engine(driver: &mut Driver, operation: Value, engine: Option<&str>) {
+    let answer = driver.call(operation).await;
+    assert_eq!(answer.get("engine"), Some(&json!(engine)), "the {} client: {answer}", driver.client);
+}
+
+/// Asserts that the client has fallen back to one of the known engines, and returns its replica id.
+async fn expect_fallback(driver: &mut Driver, operation: Value) -> String {
+    let answer = driver.call(operation).await;
+    let known = ENGINES.iter().find(|id| answer["engine"] == **id);
+    let known = engine(known.unwrap_or_else(|| panic!("the {} client: {answer}", driver.client)));
+    let found = json!([answer["url"], answer["headers"], answer["is_exact"]]);
+    assert_eq!(found, json!([known.url, known.headers, false]), "the {} client", driver.client);
+    assert!(answer["reason"].as_str().unwrap().contains("fallback"), "the {} client: {answer}", driver.client);
+    known.replica_id
+}
+
+/// Waits until a node has received an event.
+async fn wait_for_event(driver: &Driver, node: &FakeNode, request_id: u64, event: Event, status: u32) {
+    let began = Instant::now();
+    loop {
+        for (tenant, progress) in node.gateway().progress {
+            if (progress.request_id, progress.event(), progress.status) == (request_id, event, status) {
+                return assert_eq!(tenant, driver.client);
+            }
+        }
+        assert!(began.elapsed() < WAIT_LIMIT, "the {} client didn't report {event:?} {status}", driver.client);
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+fn last_request_id(node: &FakeNode) -> u64 {
+    node.gateway().choices.last().unwrap().request_id
+}
+
+pub async fn a_choice_sends_the_unchanged_request(languages: &[Language]) {
+    with_nodes(languages, [Behavior::Healthy], async |driver, nodes| {
+        let first = engine("e0");
+        let answer = json!({
+            "engine": "e0",
+            "url": first.url,
+            "headers": first.headers,
+            "tokens": [48, 32],
+            "is_exact": true,
+            "reason": nodes[0].address,
+        });
+        driver.expect(choose("a"), answer.clone()).await;
+        driver.expect(choose("b"), answer).await;
+        let choices = nodes[0].gateway().choices;
+        let found: Vec<_> =
+            choices.iter().map(|choice| (&*choice.tenant_id, &*choice.path, &choice.body[..])).collect();
+        assert_eq!(found, [(driver.client, PATH, body("a").as_bytes()), (driver.client, PATH, body("b").as_bytes())]);
+        assert_eq!(choices[1].known_engines_version, ENGINES_VERSION, "the {} client", driver.client);
+        assert_ne!(choices[0].request_id, choices[1].request_id, "the {} client", driver.client);
+    })
+    .await;
+}
+
+pub async fn overlapping_attempts_have_the_same_request_id(languages: &[Language]) {
+    with_nodes(languages, [Behavior::Silent; 3], async |driver, nodes| {
+        expect_engine(driver, choose("a"), None).await;
+        let mut ids = Vec::new();
+        for node in nodes {
+            ids.extend(node.gateway().choices.iter().map(|choice| choice.request_id));
+        }
+        assert!(ids.len() > 1 && ids.iter().all(|id| *id == ids[0] && *id != 0), "{}: {ids:?}", driver.client);
+    })
+    .await;
+}
+
+pub async fn progress_reaches_the_node_that_answered(languages: &[Language]) {
+    with_nodes(languages, [Behavior::Healthy; 3], async |driver, nodes| {
+        let mut answered = Vec::new();
+        for _ in 0..3 {
+            let answer = driver.call(choose("a")).await;
+            let node = nodes.iter().find(|node| answer["reason"] == node.address).unwrap();
+            answered.push((node, last_request_id(node)));
+        }
+        report(driver, "first_token").await;
+        report(driver, "complete").await;
+        report(driver, "cancel").await;
+        for (number, event) in
+            [(2, Event::FirstToken), (2, Event::Completed), (1, Event::Cancelled), (0, Event::Running)]
+        {
+            wait_for_event(driver, answered[number].0, answered[number].1, event, 0).await;
+        }
+        for node in nodes {
+            for (_, progress) in node.gateway().progress {
+                let (chooser, _) = answered.iter().find(|(_, id)| *id == progress.request_id).unwrap();
+                assert_eq!(chooser.address, node.address, "the {} client", driver.client);
+            }
+        }
+        let (node, id) = answered[2];
+        let progress = node.gateway().progress.into_iter().filter(|(_, progress)| progress.request_id == id);
+        let events: Vec<_> = progress.map(|(_, progress)| progress.event()).filter(|e| *e != Event::Running).collect();
+        assert_eq!(events, [Event::FirstToken, Event::Completed], "the {} client", driver.client);
+    })
+    .await;
+}
+
+pub async fn a_retry_names_another_engine(languages: &[Language]) {
+    with_nodes(languages, [Behavior::Healthy], async |driver, nodes| {
+        expect_engine(driver, choose("a"), Some("e0")).await;
+        let mut ids = BTreeSet::new();
+        for (status, next) in [(429, Some("e1")), (503, Some("e2")), (0, None)] {
+            let id = last_request_id(&nodes[0]);
+            assert!(ids.insert(id), "the {} client repeated a request id", driver.client);
+            expect_engine(driver, retry(status), next).await;
+            wait_for_event(driver, &nodes[0], id, Event::Failed, status.into()).await;
+        }
+    })
+    .await;
+}
+
+pub async fn a_failed_engine_is_avoided_unless_no_other_is_left(languages: &[Language]) {
+    with_nodes(languages, [Behavior::Healthy], async |driver, _| {
+        expect_engine(driver, choose("a"), Some("e0")).await;
+        expect_engine(driver, retry(429), Some("e1")).await;
+
+        expect_engine(driver, choose("b"), Some("e0")).await;
+        expect_engine(driver, retry(500), Some("e1")).await;
+
+        expect_engine(driver, choose("c"), Some("e1")).await;
+        expect_engine(driver, retry(0), Some("e2")).await;
+
+        expect_engine(driver, choose("d"), Some("e2")).await;
+        let answer = driver.call(retry(502)).await;
+        assert!(answer["engine"] == "e0" || answer["engine"] == "e1", "the {} client: {answer}", driver.client);
+    })
+    .await;
+}
+
+pub async fn the_known_engines_serve_while_no_node_answers(languages: &[Language]) {
+    with_nodes(languages, [Behavior::Healthy], async |driver, nodes| {
+        expect_engine(driver, choose("a"), Some("e0")).await;
+        nodes[0].set(Behavior::Silent);
+        let began = Instant::now();
+        let mut used = BTreeSet::from([expect_fallback(driver, choose("b")).await]);
+        for _ in 1..ENGINES.len() {
+            used.insert(expect_fallback(driver, retry(429)).await);
+        }
+        assert_eq!(used.len(), ENGINES.len(), "the {} client", driver.client);
+
+        nodes[0].set(Behavior::Healthy);
+        while driver.call(choose("b")).await["reason"] != nodes[0].address {
+            assert!(began.elapsed() < WAIT_LIMIT, "the {} client doesn't return to the node", driver.client);
+            report(driver, "complete").await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    })
+    .await;
+}
+
+/// Asserts that a client that knows no engines tries each of the allowed engines once.
+async fn expect_allowed_engines(driver: &mut Driver) {
+    let urls = ENGINES.map(|id| engine(id).url);
+    let mut operation = json!({"op": "choose", "path": PATH, "body": body("a"), "engines": urls});
+    let mut used = BTreeSet::new();
+    for _ in &urls {
+        let answer = driver.call(operation).await;
+        used.insert(answer["url"].as_str().unwrap_or_default().to_owned());
+        operation = retry(0);
+    }
+    assert_eq!(used, urls.into(), "the {} client", driver.client);
+    expect_engine(driver, retry(0), None).await;
+    expect_engine(driver, choose("b"), None).await;
+}
+
+pub async fn the_allowed_engines_serve_without_any_node(languages: &[Language]) {
+    let (_range, servers) = unused_servers();
+    each(&mut Driver::start_all(languages, &servers, BLOCK_TOKENS).await, expect_allowed_engines).await;
+}
+
+pub async fn the_allowed_engines_serve_with_an_old_node(languages: &[Language]) {
+    with_nodes(languages, [Behavior::WithoutGateway], async |driver, _| expect_allowed_engines(driver).await).await;
+}
+
+pub async fn a_body_that_is_too_large_gets_an_engine(languages: &[Language]) {
+    with_nodes(languages, [Behavior::Healthy], async |driver, nodes| {
+        expect_engine(driver, choose("a"), Some("e0")).await;
+        expect_fallback(driver, choose(&"x".repeat(MAX_MESSAGE_BYTES))).await;
+        assert_eq!(driver.call(choose("a")).await["reason"], nodes[0].address, "the {} client", driver.client);
+    })
+    .await;
+}
+
+pub async fn a_first_body_that_is_too_large_gets_an_engine(languages: &[Language]) {
+    with_nodes(languages, [Behavior::Healthy], async |driver, nodes| {
+        expect_engine(driver, choose(&"x".repeat(MAX_MESSAGE_BYTES)), Some("e0")).await;
+        let asked = &nodes[0].gateway().choices[0];
+        assert_eq!((&*asked.model, asked.body.len(), asked.token_ids.len()), ("m", 0, 0), "{}", driver.client);
+    })
+    .await;
+}
+
+pub async fn an_outage_delays_few_requests(languages: &[Language]) {
+    with_nodes(languages, [Behavior::Healthy], async |driver, nodes| {
+        expect_engine(driver, choose("a"), Some("e0")).await;
+        nodes[0].set(Behavior::Silent);
+        expect_fallback(driver, choose("b")).await;
+        let began = Instant::now();
+        for number in 0..20 {
+            expect_fallback(driver, choose(&number.to_string())).await;
+        }
+        assert!(began.elapsed() < STALL_LIMIT, "the {} client took {:?}", driver.client, began.elapsed());
+    })
+    .await;
+}
+
+pub async fn stalled_progress_delays_no_request(languages: &[Language]) {
+    with_nodes(languages, [Behavior::StallingProgress], async |driver, nodes| {
+        expect_engine(driver, choose("a"), Some("e0")).await;
+        report(driver, "first_token").await;
+        wait_for_event(driver, &nodes[0], last_request_id(&nodes[0]), Event::FirstToken, 0).await;
+        let began = Instant::now();
+        for _ in 0..20 {
+            assert_eq!(driver.call(choose("b")).await["reason"], nodes[0].address, "the {} client", driver.client);
+            expect_engine(driver, retry(429), Some("e1")).await;
+            report(driver, "first_token").await;
+            report(driver, "complete").await;
+        }
+        assert!(began.elapsed() < STALL_LIMIT, "the {} client took {:?}", driver.client, began.elapsed());
+
+        // The stalled call times out, and isn't repeated.
+        wait_for_event(driver, &nodes[0], last_request_id(&nodes[0]), Event::Completed, 0).await;
+        let progress = nodes[0].gateway().progress;
+        let first_tokens = progress.iter().filter(|(_, progress)| progress.event() == Event::FirstToken).count();
+        assert_eq!(first_tokens, 21, "the {} client", driver.client);
+    })
+    .await;
+}

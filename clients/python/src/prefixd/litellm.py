@@ -4,7 +4,7 @@
       callbacks: prefixd.litellm.router
 
 Environment variables: PREFIXD_SERVER has the gRPC addresses of the nodes, like n0:9090,n1:9090. PREFIXD_TENANT, PREFIXD_TOKEN_FILE and
-PREFIXD_CLIENT_TLS_CA are optional. Without an answer, LiteLLM chooses.
+PREFIXD_CLIENT_TLS_CA are optional. While no node answers, the callback chooses among the last known engines.
 """
 
 import asyncio
@@ -117,7 +117,7 @@ class PrefixdRouter(CustomLogger):  # type: ignore[misc]
         request = await self._client.choose(_body(path, messages, {**settings, **arguments}), path, model=name, engines=engines)
 
         chosen = match.endpoints.get(endpoint(request.url))
-        if request.reason == "fallback" or chosen is None:
+        if chosen is None or (request.reason == "fallback" and not match.registered):
             request.cancel()
             if request.error is None and not match.registered:
                 self._warn(name, match.unregistered, "so LiteLLM chooses without prefixd")

@@ -8,9 +8,10 @@ import subprocess
 import time
 import urllib.error
 import urllib.request
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -78,6 +79,19 @@ def wait_until(what: str, condition: Callable[[], object]) -> None:
     while not condition():
         assert time.monotonic() < end, f"not after {START_TIMEOUT_S} s: {what}"
         time.sleep(0.02)
+
+
+def wait_until_choosable(node: Node, tenant: str, model: str, engines: Iterable[str]) -> None:
+    """Waits until a node chooses each engine. It learns of a new engine a moment after the index."""
+    with prefixd.Client(node.grpc, tenant=tenant, lookup_timeout=10) as client:
+
+        def is_chosen(engine: str) -> bool:
+            request = client.choose(token_ids=[0], model=model, engines=[engine])
+            request.cancel()
+            return request.engine == engine and request.reason != "fallback"
+
+        for engine in engines:
+            wait_until(f"{engine} is chosen", partial(is_chosen, engine))
 
 
 @pytest.fixture(scope="session")

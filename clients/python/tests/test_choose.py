@@ -16,7 +16,7 @@ from google.protobuf.message import Message
 import prefixd
 from prefixd import _choices, _progress
 from prefixd._proto import gateway_pb2 as pb
-from tests.conftest import Node, result
+from tests.conftest import Node, result, wait_until_choosable
 from tests.fake_node import FakeNode
 
 CHAT = "/v1/chat/completions"
@@ -233,6 +233,7 @@ async def test_requests_do_not_wait_during_an_outage(
 async def test_a_first_body_that_is_too_large_gets_an_engine(connect: Callable[..., Any], node: Node) -> None:
     with prefixd.Client(node.grpc, tenant="large") as producer:
         producer.report_blocks("a", "m", prefixd.block_hashes(range(16), 16), 16)
+    wait_until_choosable(node, "large", "m", ["a"])
     client = connect(node.grpc, tenant="large", lookup_timeout=10)
     async with choose(client, {"model": "m", "prompt": "x" * (9 << 20)}, "/v1/completions") as request:
         assert request.engine == "a"

@@ -18,7 +18,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from prefixd import Client, ReplicaState
-from tests.conftest import BINARY, ROOT, Node, reserve_address, write_certificate
+from tests.conftest import BINARY, ROOT, Node, reserve_address, wait_until_choosable, write_certificate
 
 MODEL = "simulated"
 EXCLUSION_S = 10.0
@@ -108,6 +108,7 @@ async def fleet(own_node: Callable[[], Node], start: Start, lookup_timeout: floa
         start(sys.executable, ROOT / "examples/gateway.py", *flags)
         async with aiohttp.ClientSession() as http:
             urls = await wait_for_engines(http, f"http://{gateway}", len(processes))
+            wait_until_choosable(node, "default", MODEL, urls)
             yield Fleet(node, urls, processes, f"http://{gateway}", http)
 
 

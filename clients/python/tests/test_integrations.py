@@ -16,11 +16,10 @@ from google.protobuf.message import Message
 import prefixd
 from prefixd._proto import gateway_pb2 as pb
 from prefixd._proto import inferencecache_pb2 as index_pb
-from tests.conftest import Node
+from tests.conftest import Node, wait_until_choosable
 from tests.fake_node import FakeNode
 from tests.test_choose import choices, events, first_engine, progress, until
 
-TOKENS = list(range(160))
 MESSAGES = [{"role": "user", "content": "Hello"}]
 
 
@@ -58,13 +57,15 @@ async def ray_router(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
 
 async def test_ray_gets_the_replica_with_the_prompt_unless_it_is_full(node: Node, ray_router: Any) -> None:
     ray_router.initialize_state(servers=node.grpc, model="m", tenant="ray", lookup_timeout=10)
+    prompts = [list(range(start, start + 4096)) for start in range(3)]
     with prefixd.Client(node.grpc, tenant="ray") as client:
-        for replica, tokens in {"a": [7] * 160, "b": TOKENS, "c": [8] * 160}.items():
+        for replica, tokens in zip("abc", prompts, strict=True):
             client.report_blocks(replica, "m", prefixd.block_hashes(tokens, 16), 16)
-    for prompt in (TOKENS, {"prompt": TOKENS}, SimpleNamespace(prompt=TOKENS)):
-        assert await ray_router.choose_replicas(REPLICAS, Request([prompt])) == [REPLICAS[1:2], REPLICAS[::2]]
+    wait_until_choosable(node, "ray", "m", "abc")
+    for at, argument in [(1, prompts[1]), (0, {"prompt": prompts[0]}), (2, SimpleNamespace(prompt=prompts[2]))]:
+        assert await ray_router.choose_replicas(REPLICAS, Request([argument])) == [[REPLICAS[at]], REPLICAS[:at] + REPLICAS[at + 1 :]]
     ray_router.select_available_replicas = lambda replicas: replicas[2:]
-    assert (await ray_router.choose_replicas(REPLICAS, Request([TOKENS])))[0] == REPLICAS[2:]
+    assert (await ray_router.choose_replicas(REPLICAS, Request([prompts[0]])))[0] == REPLICAS[2:]
 
 
 async def test_ray_routes_chats_and_reports_their_ends(fake_node: Callable[..., FakeNode], ray_router: Any) -> None:
@@ -123,7 +124,9 @@ async def test_litellm_names_each_deployment_once_and_as_it_is_registered(
 
     node = fake_node(answer=answer)
     deployments = [deployment(configured, port) for port in (1, 2)]
-    assert await litellm(node.address).async_filter_deployments("m", deployments, MESSAGES, {}) == deployments[1:]
+    callback = litellm(node.address)
+    for node.code in (None, grpc.StatusCode.INTERNAL):
+        assert await callback.async_filter_deployments("m", deployments, MESSAGES, {}) == deployments[1:]
     assert choices(node)[0].allowed_engines == [url, f"{configured}:1"]
     assert f"{configured}:1" in caplog.text
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import prefixd
-from tests.conftest import BINARY, ROOT, Node, wait_until
+from tests.conftest import BINARY, ROOT, Node, wait_until, wait_until_choosable
 
 
 def run_examples(page: Path, node: Node, engine: str = "") -> dict[str, object]:
@@ -27,6 +27,8 @@ def run_examples(page: Path, node: Node, engine: str = "") -> dict[str, object]:
         code = compile(text, page.name, "exec")
         if flag:
             continue
+        if 'body = {"model": "llama", "prompt": prompt' in block:
+            wait_until_choosable(node, "default", "llama", ["engine-0"])
         expected = re.findall(r"^ *print\(.*\)  # (.*)$", block, re.MULTILINE)
         with contextlib.redirect_stdout(io.StringIO()) as output:
             exec(code, names)
@@ -51,6 +53,7 @@ def test_the_example_for_a_gateway_routes_a_request(node: Node, unused_address: 
     with subprocess.Popen(command) as engine, prefixd.Client(node.grpc, tenant="write-a-gateway") as client:
         try:
             wait_until("the engine is registered", lambda: client.list_engines("simulated"))
+            wait_until_choosable(node, "write-a-gateway", "simulated", [client.list_engines("simulated")[0].replica_id])
             run_examples(ROOT / "docs/index/write-a-gateway.md", node, unused_address)
         finally:
             engine.kill()
@@ -60,4 +63,5 @@ def test_the_gateway_of_the_first_page_chooses_the_engine_with_the_prefix(node: 
     with prefixd.Client(node.grpc, tenant="first-page") as client, client.report_engine("engine-1", "llama", block_tokens=16) as reporter:
         reporter.add_tokens(range(1, 65))
         reporter.flush()
+        wait_until_choosable(node, "first-page", "llama", ["engine-1"])
         run_examples(ROOT / "README.md", node)["client"].close()  # type: ignore[attr-defined]

@@ -66,7 +66,7 @@ impl ChooseApi {
     /// Chooses the engine for a request. A dry run is neither counted nor remembered.
     pub async fn choose(&self, request: &ChooseRequest, is_dry_run: bool) -> Answer {
         self.first_call.call_once(|| {
-            self.router.live().announce_choose();
+            self.router.live().begin_choose();
             tokio::spawn(end_silent_requests(Arc::downgrade(&self.requests)));
         });
         let tenant = &request.tenant_id;

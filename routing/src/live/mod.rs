@@ -137,9 +137,11 @@ impl Live {
         RequestId { origin: self.state.origin, number: self.requests.fetch_add(1, Ordering::Relaxed) }
     }
 
-    /// Records that a gateway has called Choose, so that the other nodes start their routers.
-    pub(crate) fn announce_choose(&self) {
+    /// Records that a gateway has called Choose, so that the other nodes start their routers. Also spawns the task that
+    /// sends deferred updates, so call it once.
+    pub(crate) fn begin_choose(&self) {
         self.state.announce_choose();
+        tokio::spawn(self.state.outbox.clone().defer_updates());
     }
 
     /// Asks the model's owner to choose the engines for a request, and publishes the assignment to all nodes. An error

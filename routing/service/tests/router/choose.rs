@@ -186,7 +186,7 @@ async fn refuses_invalid_fields() {
 #[tokio::test]
 async fn a_request_counts_once_and_a_dry_run_not_at_all() {
     // A router with settings has its own counters for the overview.
-    for flags in [&[][..], &[("engine_networks", "none")]] {
+    for flags in [&[][..], &[("engine_networks", "127.0.0.0/8")]] {
         let fleet = Fleet::start(flags).await;
         if !flags.is_empty() {
             register(&fleet.server, wire::RegisteredReplica { address: String::new(), ..engine("c", "") }, &[]).await;
@@ -207,7 +207,7 @@ async fn a_request_counts_once_and_a_dry_run_not_at_all() {
         let overview = overview(&fleet.server).await.index;
         assert_eq!((overview.traffic.lookups, overview.traffic.asked.iter().sum()), (1, 5_000_u64));
         assert!(overview.findings.iter().all(|finding| finding.code.name != "no_frontend"));
-        fleet.stop().await;
+        fleet.server.stop().await;
     }
 }
 
@@ -293,6 +293,18 @@ async fn choices_heal_the_index_and_reveal_a_wrong_model() {
     };
     wait_until("the finding", has_finding).await;
     fleet.stop().await;
+}
+
+#[tokio::test]
+async fn a_slow_choice_fails_and_is_not_counted() {
+    let stub = StubEngine::with_model("m");
+    stub.route("/tokenize", axum::routing::post(std::future::pending::<()>));
+    let server = start_node(&[("engine_networks", "127.0.0.0/8")]).await;
+    register(&server, engine("a", &stub.address.to_string()), &[]).await;
+    let mut client = GatewayClient::new(server.channel().await);
+    assert_eq!(client.choose(of_body(CHAT, &chat("m", "hi"))).await.unwrap_err().code(), Code::DeadlineExceeded);
+    assert_eq!(server.metric("prefixd_route_prompt_tokens_total{kind=\"asked\"}").await, Some(0.0));
+    server.stop().await;
 }
 
 #[tokio::test]

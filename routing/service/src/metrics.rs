@@ -30,7 +30,10 @@ pub(crate) fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fm
             ([("tenant", &**tenant), ("model", &**model), ("state", state.as_str())], 1.0)
         }),
     )?;
-    encode_engines(encoder, router)?;
+    // By these series, `prefixd doctor` recognizes a router that checks its engines.
+    if router.pools().config().may_contact_engines {
+        encode_engines(encoder, router)?;
+    }
     let demands = router.demands();
     gauges(
         encoder,

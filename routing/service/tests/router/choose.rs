@@ -272,6 +272,7 @@ async fn the_other_calls_answer_the_same_after_the_first_choice() {
     }
     assert!(fleet.server.metric("prefixd_route_memory_bytes").await.is_some());
     assert_eq!(answers().await, before);
+    assert!(!fleet.server.get("/metrics").await.1.contains("prefixd_engine_condition"));
     fleet.stop().await;
 }
 

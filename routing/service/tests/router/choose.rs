@@ -33,7 +33,7 @@ impl Fleet {
         let engines = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         for (name, listener) in ["a", "b"].into_iter().zip(&engines) {
             listener.set_nonblocking(true).unwrap();
-            let cached = if name == "a" { tokens() } else { Vec::new() };
+            let cached = if name == "a" { tokens() } else { vec![999; 4] };
             register(&server, engine(name, &listener.local_addr().unwrap().to_string()), &cached).await;
         }
         Self { server, engines }

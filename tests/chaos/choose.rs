@@ -249,7 +249,7 @@ async fn no_request_fails_while_gateways_the_owner_and_the_quorum_are_killed() {
         cluster.nodes[owner].kill();
         wait_for_requests().await;
         cluster.nodes[(owner + 1) % 3].kill();
-        cluster.wait_status((owner + 2) % 3, "the loss of the quorum", |status| !status.ready).await;
+        cluster.wait_status((owner + 2) % 3, "the loss of the quorum", |status| status.leader.is_none()).await;
         wait_for_requests().await;
         is_done.store(true, Ordering::Relaxed);
     };

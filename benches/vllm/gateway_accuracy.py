@@ -1,4 +1,4 @@
-"""Compares the lookups of examples/gateway.py with the `cached_tokens` of real engines with full caches.
+"""Compares the predictions of examples/gateway.py with the `cached_tokens` of real engines with full caches.
 
 A round is a burst of concurrent requests, some of which are aborted, and then single requests, which are measured. Each
 case has three phases: without an accident, after a new sidecar has started beside the warm engine, and after a lost
@@ -197,14 +197,14 @@ def start_engine(stack, folder, case, events_port):
 
 
 def play(folder, binary, case, relay):
-    """Runs an engine, a node without the router, a sidecar and the gateway. Returns the results of each phase."""
+    """Runs an engine, a node that asks it for tokens, a sidecar and the gateway. Returns the results of each phase."""
     addresses = {name: f"127.0.0.1:{fleet.free_port()}" for name in ("grpc", "http", "internal", "node")}
     listeners = [f"--{name}-addr={address}" for name, address in addresses.items()]
     server = f"--server={addresses['grpc']}"
     port = fleet.free_port()
     script = fleet.TARGET.parent / "examples/gateway.py"
     commands = dict(
-        node=[binary, "serve", "--data-dir", folder / "data", *listeners],
+        node=[binary, "serve", "--data-dir", folder / "data", "--engine-networks=127.0.0.1/32", *listeners],
         gateway=[sys.executable, script, server, "--model", fleet.MODEL, "--port", port, "--lookup-timeout=5"],
     )
     users = Users(f"http://127.0.0.1:{port}", case)

@@ -1,0 +1,7 @@
+#!/usr/bin/env bash
+# Runs gateways.py with its Python packages. Run it in the root of the repository; --help lists the options.
+set -euo pipefail
+venv=target/race-gateways-venv
+[ -x $venv/bin/python ] || python3 -m venv $venv
+$venv/bin/pip install --quiet --disable-pip-version-check aiohttp grpcio msgspec numpy protobuf psutil pyzmq uvloop xxhash
+PYTHONDONTWRITEBYTECODE=1 exec $venv/bin/python "$(dirname "$0")/gateways.py" "$@"

@@ -71,7 +71,8 @@ impl Answer {
                 "usage": self.usage(),
             }),
             Api::Responses => json!({
-                "id": self.id, "object": "response", "model": self.model, "status": "completed", "error": null,
+                "id": self.id, "object": "response", "created_at": 0,
+                "model": self.model, "status": "completed", "error": null,
                 "output": [self.item("completed", &[output_text(text)])], "usage": self.usage(),
             }),
             Api::Messages => json!({
@@ -87,7 +88,8 @@ impl Answer {
             return String::new();
         }
         let response = json!({"response": {
-            "id": self.id, "object": "response", "model": self.model, "status": "in_progress", "error": null,
+            "id": self.id, "object": "response", "created_at": 0,
+            "model": self.model, "status": "in_progress", "error": null,
             "output": [], "usage": null,
         }});
         self.response_event("response.created", response.clone())

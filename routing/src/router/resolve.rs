@@ -54,6 +54,8 @@ enum Likelihood {
     /// Its engines have left, and had the model.
     HasServed,
     MayServe,
+    /// Its engines have been down since this node started, and the request could otherwise go to unlisted engines.
+    NeverSeen,
     /// Only engines that aren't listed in the pool have it, or had it.
     Unlisted,
     Unlikely,
@@ -346,6 +348,10 @@ fn likeliest_pool(tenant: &Tenant, pools: &Pools, model: &str) -> Option<String>
             rated.push((likelihood(&listed, model), name));
         } else if has_unlisted {
             rated.push((Likelihood::Empty, name));
+        }
+        let is_unseen = !listed.is_empty() && listed.iter().all(|replica| replica.has_served(model).is_none());
+        if has_unlisted && is_unseen {
+            rated.push((Likelihood::NeverSeen, name));
         }
         has_unlisted |= !unlisted.is_empty();
         if unlisted.iter().any(|replica| replica.has_served(model) == Some(true)) {

@@ -86,3 +86,11 @@ async fn the_list_of_models_comes_from_the_engines_that_get_the_requests() {
     let models = json(site.send("GET", "/v1/models", &[KEY], "").await.unwrap()).await;
     assert_eq!(models["data"], json!([{"id": "m", "max_model_len": 1_000_000}, {"id": LONG_MODEL}]));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_listed_pool_that_was_never_reached_outranks_registered_engines() {
+    let listed = format!("llama={}", prefixd_test_support::ports::reserve_addr());
+    let mut site = Site::with_tokens(&[], TOKENS, &[("engines", &listed)]).await;
+    let trial = start_registered(&mut site, "m").await;
+    assert!(!receivers(&mut site, json!("m")).await.contains(&trial));
+}

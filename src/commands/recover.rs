@@ -94,6 +94,12 @@ impl Args {
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let peers = args.peers().map_err(usage)?;
     let tls = args.tls().map_err(usage)?;
+    if !args.yes && prefixd_storage::needs_conversion(&args.data_dir) {
+        bail!(
+            "nothing was changed; this release must convert the directory to read it. Inspect it with the release that \
+             wrote it, or run this again with --yes to convert and recover it"
+        );
+    }
     let data_dir = args.data_dir.clone();
     let disk = write_offline(&args.data_dir, move || SurvivingDisk::open(&data_dir)).await??;
     let summary = disk.summary();

@@ -61,6 +61,11 @@ pub fn identity_path(data_dir: &Path) -> PathBuf {
     data_dir.join(IDENTITY_FILE_NAME)
 }
 
+/// True if [`DataDir::open`] would convert files, after which the release that wrote them can't read them.
+pub fn needs_conversion(data_dir: &Path) -> bool {
+    data_dir.join(OLD_STORE_FILE_NAME).exists()
+}
+
 /// Path of the directory with the snapshots of a node.
 pub fn snapshots_path(data_dir: &Path) -> PathBuf {
     data_dir.join(SNAPSHOTS_DIR_NAME)

@@ -27,8 +27,8 @@ pub use backup::{BackupEnd, BackupError, BackupHeader, BackupReader, BackupWrite
 pub use codec::CodecError;
 pub use data_dir::{
     DataDir, DataDirError, DataDirWatch, DirProblem, Presence, check_owner, damaged_dirs_need_attention,
-    disk_free_bytes, identity_path, keeping_owner, move_damaged_files, next_damaged_dir, peer_disks_path,
-    snapshots_path, stored_bytes,
+    disk_free_bytes, identity_path, keeping_owner, move_damaged_files, needs_conversion, next_damaged_dir,
+    peer_disks_path, snapshots_path, stored_bytes,
 };
 pub use failure::{FailureKind, StorageFailure};
 pub use identity::{Identity, IdentityError, PeerDisk, PeerDisks, Promise, PromisedMember};

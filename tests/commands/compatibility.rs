@@ -63,6 +63,14 @@ async fn a_node_computes_the_recorded_state_from_the_data_directory() {
     }
 }
 
+#[tokio::test]
+async fn an_unconfirmed_recovery_converts_nothing() {
+    let copy = copy_data_dir(&fixtures::earlier_format("redb-identity-2"));
+    let output = prefixd(&["recover", "--data-dir", copy.path().to_str().unwrap()]).await;
+    assert!(!output.succeeded && output.text().contains("must convert"), "{}", output.text());
+    assert!(copy.path().join("log.redb").exists());
+}
+
 #[test]
 fn the_data_directory_has_every_kind_of_command() {
     for release in releases() {

@@ -1,7 +1,7 @@
 //! Other users of the machine can't read what prefixd creates.
 
 use prefixd_harness::cluster::Cluster;
-use prefixd_harness::command_line::ctl_ok;
+use prefixd_harness::command_line::{ctl_ok, prefixd};
 use prefixd_harness::producer::Producer;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -27,6 +27,11 @@ async fn new_and_existing_files_are_private() {
     for path in children(&data_dir).iter().chain([&backup]) {
         assert!(path.exists() && !is_shared(path), "{path:?}");
     }
+    let restored = cluster.root().join("services/data");
+    let [backup_arg, dir_arg] = [&backup, &restored].map(|path| path.to_str().unwrap());
+    prefixd(&["restore", backup_arg, "--data-dir", dir_arg, "--node-name=n0", "--json"]).await.json();
+    assert!(!is_shared(&restored));
+    assert!(is_shared(restored.parent().unwrap()), "the user of a service can't reach the directory");
 
     cluster.nodes[0].stop_cleanly().await;
     fs::create_dir(data_dir.join("damaged-1")).unwrap();

@@ -11,6 +11,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -199,6 +200,8 @@ impl BoundAddrs {
         name.push(format!(".{}.tmp", std::process::id()));
         let temporary = path.with_file_name(name);
         let mut file = File::create(&temporary)?;
+        // The addresses are no secret, and the scripts of other users read them.
+        file.set_permissions(std::fs::Permissions::from_mode(0o644))?;
         file.write_all(&serde_json::to_vec(self)?)?;
         file.write_all(b"\n")?;
         std::fs::rename(&temporary, path)

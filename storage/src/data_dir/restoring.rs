@@ -6,6 +6,7 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use crate::atomic_file::{create_without_following, parent, remove_durably, sync_dir};
@@ -36,7 +37,7 @@ impl DataDir {
             let problem = DirProblem::NotADirectory;
             return Err(DataDirError::WrongState { path: path.to_owned(), problem });
         }
-        fs::create_dir_all(path).map_err(DataDirError::io(path))?;
+        create_reachable_dir(path).map_err(DataDirError::io(path))?;
         // The first check avoids creating a lock file in a foreign directory. The second one can't race.
         check_restorable(path)?;
         let lock = take_lock(path)?;
@@ -98,6 +99,17 @@ pub(super) fn content_paths(dir: &Path) -> io::Result<Vec<PathBuf>> {
     found.retain(|path| path.file_name().is_none_or(|name| name != LOST_AND_FOUND && name != LOCK_FILE_NAME));
     found.sort();
     Ok(found)
+}
+
+/// Creates a directory. Its new ancestors are open to all users, because it may be given to the user of a service.
+fn create_reachable_dir(path: &Path) -> io::Result<()> {
+    let absolute = std::path::absolute(path)?;
+    let new_ancestors: Vec<_> = absolute.ancestors().skip(1).take_while(|ancestor| !ancestor.exists()).collect();
+    fs::create_dir_all(path)?;
+    for ancestor in new_ancestors {
+        fs::set_permissions(ancestor, fs::Permissions::from_mode(0o755))?;
+    }
+    Ok(())
 }
 
 /// Refuses a directory that has content, unless an interrupted restore has left it.

@@ -84,7 +84,7 @@ impl Reason {
                 return None;
             }
             Self::UnknownTokens => (
-                "The prompt was not tokenized in time",
+                "The prompt was not tokenized, or not in time",
                 "enable tokenization by the engines, with --engine-key-file if they require a key, or set \
                  --tokenizer-models-dir",
             ),

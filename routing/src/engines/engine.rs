@@ -384,7 +384,9 @@ impl Engine {
     pub(crate) fn rank_in_request(&self, rank: u32) -> Option<u32> {
         let state = self.state.lock();
         let first_stated = (state.stated_ranks.len() > 1).then_some(state.stated_ranks.start);
-        match (state.load.first_of_several_ranks().or(first_stated), state.rank_numbers) {
+        // Without a way to test the numbers, the node assumes what `local_rank` tells gateways.
+        let numbers = if self.may_be_contacted() { state.rank_numbers } else { RankNumbers::Local };
+        match (state.load.first_of_several_ranks().or(first_stated), numbers) {
             (None, _) if state.health.condition() == Condition::Unknown => None,
             (None | Some(0), _) | (_, RankNumbers::Global) => Some(rank),
             (Some(first), RankNumbers::Local) => rank.checked_sub(first),

@@ -61,3 +61,16 @@ impl Engine {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_counts_ranks_from_the_first_of_the_server() {
+        let engine = Engine::uncontacted("a".into(), None);
+        engine.describe(&[], 4..8);
+        engine.doubt_rank_numbers();
+        assert_eq!(engine.rank_in_request(6), Some(2));
+    }
+}

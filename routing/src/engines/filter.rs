@@ -4,7 +4,7 @@ use crate::Reason;
 use crate::engines::engine::{EngineView, Serves};
 use crate::engines::failures::Failures;
 use crate::engines::health::Condition;
-use crate::engines::names::NameSet;
+use crate::engines::name_set::NameSet;
 use crate::engines::networks::items;
 use crate::engines::pool::{RegisteredModel, Replica, Reports};
 use crate::engines::service::Service;
@@ -73,7 +73,7 @@ impl Subset {
 impl Endpoints {
     pub(crate) fn contains(&self, replica: &Replica) -> bool {
         let has_address = |address: SocketAddr| self.addresses.contains(&address) || self.hosts.contains(&address.ip());
-        replica.engine.address.is_some_and(has_address) || self.names.contains(replica)
+        replica.engine.address.is_some_and(has_address) || replica.is_in(&self.names)
     }
 }
 

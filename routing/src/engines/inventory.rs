@@ -10,7 +10,7 @@ use crate::engines::former::SeenRegistrations;
 use crate::engines::large_pool::{LargePool, Memo, PoolKey};
 use crate::engines::load::RankLoad;
 use crate::engines::matches::Scope;
-use crate::engines::names::normalized;
+use crate::engines::name_set::normalized;
 use crate::engines::overrides;
 use crate::engines::pool::{Loads, Registered, Replica, Reports, Standing, incomplete_since_us};
 use crate::engines::producers::UnregisteredReplicas;

@@ -22,6 +22,7 @@ pub(crate) mod large_pool;
 pub mod load;
 pub(crate) mod matches;
 pub(crate) mod models;
+mod name_set;
 pub mod names;
 pub mod networks;
 pub(crate) mod overrides;

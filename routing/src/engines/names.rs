@@ -1,7 +1,7 @@
 //! The names by which gateways refer to engines: replica ids, URLs and `HOST:PORT`.
 
+use crate::engines::name_set::{NameSet, normalized, url_of_name};
 use crate::engines::pool::Replica;
-use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_net::BaseUrl;
 use std::collections::HashSet;
 
@@ -27,7 +27,7 @@ impl EngineNames<'_> {
     pub(crate) fn filter(&self) -> impl Fn(&Replica) -> bool + use<> {
         let excluded: NameSet = self.excluded.iter().map(String::as_str).collect();
         let allowed: NameSet = self.allowed.iter().map(String::as_str).collect();
-        move |replica| !excluded.contains(replica) && (allowed.0.is_empty() || allowed.contains(replica))
+        move |replica| !replica.is_in(&excluded) && (allowed.is_empty() || replica.is_in(&allowed))
     }
 
     /// The allowed URLs that are the name of none of these replicas.
@@ -46,67 +46,5 @@ impl EngineNames<'_> {
             }
         }
         urls
-    }
-}
-
-/// Names as they were given, and the URLs among them in their [`normalized`] form.
-#[derive(Debug, Default)]
-pub(crate) struct NameSet(HashSet<String>);
-
-impl NameSet {
-    pub(crate) fn insert(&mut self, name: &str) {
-        self.0.insert(name.to_owned());
-        self.0.extend(url_of_name(name).as_ref().map(normalized));
-    }
-
-    pub(crate) fn contains(&self, replica: &Replica) -> bool {
-        replica.names().any(|name| self.0.contains(name))
-    }
-}
-
-impl<'a> FromIterator<&'a str> for NameSet {
-    fn from_iter<I: IntoIterator<Item = &'a str>>(names: I) -> Self {
-        let mut set = Self::default();
-        for name in names {
-            set.insert(name);
-        }
-        set
-    }
-}
-
-/// Parses a name that is a URL or `HOST:PORT`. A host alone is taken for a replica id.
-pub(super) fn url_of_name(name: &str) -> Option<BaseUrl> {
-    if name.len() > MAX_ID_BYTES || !name.contains(':') {
-        return None;
-    }
-    // The base URL of an OpenAI client ends with `/v1`.
-    let name = name.trim_end_matches('/');
-    name.strip_suffix("/v1").unwrap_or(name).parse().ok()
-}
-
-/// The host, port and path of a URL, in a form that is equal for the usual spellings.
-pub(super) fn normalized(url: &BaseUrl) -> String {
-    let host = if url.host() == "localhost" { "127.0.0.1" } else { url.host() };
-    format!("{host}:{}{}", url.port(), url.path())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_spellings_of_a_url_are_one_name() {
-        for (name, expected) in [
-            ("http://Engine:8000/v1/", Some("engine:8000")),
-            ("engine:8000", Some("engine:8000")),
-            ("https://engine/a/v1", Some("engine:443/a")),
-            ("http://localhost:1", Some("127.0.0.1:1")),
-            ("[::1]:1", Some("[::1]:1")),
-            ("engine", None),
-            ("ray:replica", None),
-            ("ftp://engine:1", None),
-        ] {
-            assert_eq!(url_of_name(name).as_ref().map(normalized).as_deref(), expected, "{name}");
-        }
     }
 }

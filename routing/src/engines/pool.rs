@@ -4,7 +4,7 @@
 
 use crate::engines::engine::{Engine, EngineView, Serves};
 use crate::engines::load::RankLoad;
-use crate::engines::names::{NameSet, normalized, url_of_name};
+use crate::engines::name_set::{NameSet, normalized, url_of_name};
 use crate::pick::{LoadReport, Role, capacity_tokens};
 use prefixd_index::delta::Heartbeat;
 use prefixd_index::engine::{EngineState, EngineStatus, RegisteredEngine};
@@ -196,7 +196,11 @@ pub(super) fn incomplete_since_us(heartbeat: Option<Heartbeat>, state: EngineSta
 impl Replica {
     /// True if a name is the replica's id, or the URL or `HOST:PORT` of its engine.
     pub fn is_named(&self, name: &str) -> bool {
-        NameSet::from_iter([name]).contains(self)
+        self.is_in(&NameSet::from_iter([name]))
+    }
+
+    pub(super) fn is_in(&self, set: &NameSet) -> bool {
+        set.contains_any(self.names())
     }
 
     /// The names with which a [`NameSet`] is compared.

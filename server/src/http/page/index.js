@@ -106,8 +106,9 @@ function showRates({ lookups_per_s, reports_per_s, lookup_p50_us: median, lookup
 /** The engines' hit rate and its source: their counters, or else the rates of the producers that report one. */
 function measuredHitRate({ engines_queried: queried, engines_found: found }, engines) {
   if (queried) return [percent(found / queried), `Of ${compact.format(queried)} prompt tokens`];
-  const rates = engines.map((engine) => engine.hit_rate).filter((rate) => rate > 0);
-  return rates.length ? [percent(total(rates) / rates.length), "Mean of their current rates"] : ["–", "No engine has counted any"];
+  const rates = engines.map((engine) => engine.hit_rate).filter((rate) => rate !== null);
+  // A producer that counts no hits reports 0.
+  return total(rates) > 0 ? [percent(total(rates) / rates.length), "Mean of their current rates"] : ["–", "No engine has counted any"];
 }
 
 function showTokens(traffic, engines) {

@@ -2,9 +2,12 @@
 // Names come from clients of the node, so they are only ever inserted as text.
 
 import { showIndex } from "./index.js";
-import { $, clock, compact, duration, element, fill, known, percent, plural, prose, update } from "./elements.js";
+import { $, clock, compact, duration, element, fill, known, percent, plural, prose, update, whole } from "./elements.js";
 
 const REFRESH_MS = 2000;
+/** A hidden tab still shows the status in its title. */
+const HIDDEN_REFRESH_MS = 10000;
+const MAX_TOKEN_ID = 2 ** 32 - 1;
 const TIMEOUT_MS = 10000;
 /** Engines that are shown until the user wants more. */
 const FIRST_ENGINES = 12;
@@ -22,10 +25,14 @@ const SIGNS = {
 const byName = new Intl.Collator("en", { numeric: true });
 
 let overview;
+/** When `overview` was received, in seconds. */
+let receivedAt;
 /** The module with the part of the node's extension, once it is loaded. */
 let extension;
 let showsAll = false;
 let sorting = { column: null, direction: 1 };
+/** Counts the changes of Explain's question, so that a late answer to an earlier question is dropped. */
+let question = 0;
 
 const STATE_SIGNS = { active: "ok", silent: "bad" };
 
@@ -81,7 +88,9 @@ function showEngines() {
   const found = sorted(engines.filter((engine) => words.every((word) => text(engine).includes(word))));
   const limit = showsAll ? MOST_ENGINES : FIRST_ENGINES;
   $("engines").hidden = !found.length;
-  $("filter-label").hidden = engines.length <= FIRST_ENGINES;
+  $("no-match").hidden = found.length > 0 || !engines.length;
+  const isFilterInUse = $("filter").value !== "" || document.activeElement === $("filter");
+  $("filter-label").hidden = engines.length <= FIRST_ENGINES && !isFilterInUse;
   fill($("engines"), columns, found.slice(0, limit));
   const header = $("engines").tHead.rows[0];
   [...header.cells].forEach((th, position) => {
@@ -138,6 +147,7 @@ function showScopes(engines) {
   $("scope").shown = key;
   $("scope").replaceChildren(...options.map(([value, text]) => element("option", { value }, text)));
   if (scopes.has(chosen)) $("scope").value = chosen;
+  else clearAnswer();
 }
 
 /** Without a tokenizer, only token ids can be explained. */
@@ -151,7 +161,9 @@ function showInputKinds({ has_extension, has_tokenizers }) {
 
 function show(received) {
   overview = received;
+  receivedAt = Date.now() / 1000;
   $("overview").hidden = false;
+  $("overview").classList.remove("stale");
   $("sign-in").hidden = true;
   $("updated").textContent = `${overview.node}, release ${overview.release}`;
   showSummary(overview.verdict, overview.findings.slice(1));
@@ -190,29 +202,32 @@ function askForToken(error) {
   if (hadToken) $("sign-in-error").textContent = error.status === 403 ? "This token is not a controller token." : "The node doesn't know this token.";
 }
 
+function showFailure(error) {
+  const [level, title] = error.status ? ["not_ready", "This node is not ready"] : ["writes_down", "No answer from this node"];
+  const summary = error.status ? error.message : "Is the node running, and can this browser reach it?";
+  showSummary({ level, title, summary, next_step: overview ? `The figures below are stale, and date from ${clock(receivedAt)}.` : "" });
+  $("overview").classList.add("stale");
+}
+
 async function refresh() {
   clearTimeout(refresh.timer);
-  if (!document.hidden) {
-    try {
-      const received = await call(`overview${extension?.query() ?? ""}`);
-      // An upgrade in place may have removed the extension.
-      if (extension && !received.has_extension) return location.reload();
-      if (received.has_extension && !extension) {
-        extension = await import("./extension/page.js");
-        extension.connect(call, refresh);
-      }
-      show(received);
-      $("sign-out").hidden = sessionStorage.getItem("token") === null;
-    } catch (error) {
-      if (error.status === 401 || error.status === 403) return askForToken(error);
-      const [level, title] = error.status ? ["not_ready", "This node is not ready"] : ["writes_down", "No answer from this node"];
-      const summary = error.status ? error.message : "Is the node running, and can this browser reach it?";
-      showSummary({ level, title, summary, next_step: overview ? "The figures below are stale." : "" });
+  try {
+    const received = await call(`overview${extension?.query() ?? ""}`);
+    // An upgrade in place may have removed the extension.
+    if (extension && !received.has_extension) return location.reload();
+    if (received.has_extension && !extension) {
+      extension = await import("./extension/page.js");
+      extension.connect(call, refresh);
     }
+    show(received);
+  } catch (error) {
+    if (error.status === 401 || error.status === 403) return askForToken(error);
+    showFailure(error);
   }
+  $("sign-out").hidden = sessionStorage.getItem("token") === null;
   // Another refresh may have ended meanwhile.
   clearTimeout(refresh.timer);
-  refresh.timer = setTimeout(refresh, REFRESH_MS);
+  refresh.timer = setTimeout(refresh, document.hidden ? HIDDEN_REFRESH_MS : REFRESH_MS);
 }
 
 const ENDS = { complete: "whole prompt", missing: "not reported", expired: "expired", no_resume_point: "no resume point", stopped: "not counted" };
@@ -225,42 +240,59 @@ const MATCH_COLUMNS = [
   { name: "Score", isNumber: true, cell: (match) => match.score.toFixed(1) },
 ];
 
+function parseTokenIds(text) {
+  const items = text.split(/[\s,[\]]+/).filter(Boolean);
+  const invalid = items.find((item) => !/^\d+$/.test(item) || Number(item) > MAX_TOKEN_ID);
+  if (invalid === undefined) return items.map(Number);
+  throw new Error(`"${invalid}" is no token id. Enter whole numbers from 0 to ${whole(MAX_TOKEN_ID)}, separated by commas or spaces.`);
+}
+
 async function explain() {
   const [tenant_id, model_id, hash_scheme] = JSON.parse($("scope").value || '["", "", ""]');
   const request = { tenant_id, model_id, hash_scheme };
   const [kind, prompt] = [$("kind").value, $("prompt").value];
-  if (kind === "tokens") {
-    request.token_ids = prompt.split(/[\s,[\]]+/).filter(Boolean).map(Number);
-    if (!request.token_ids.every(Number.isInteger)) throw new Error("Token ids must be integers, separated by commas or spaces.");
-  } else {
-    request.prompt_text = prompt;
-  }
-  const found = await call(kind === "completion" ? "explain?prompt=completion" : "explain", { method: "POST", body: JSON.stringify(request) });
+  if (kind === "tokens") request.token_ids = parseTokenIds(prompt);
+  else request.prompt_text = prompt;
+  return call(kind === "completion" ? "explain?prompt=completion" : "explain", { method: "POST", body: JSON.stringify(request) });
+}
+
+function showAnswer(found) {
   $("answer").replaceChildren(...prose(found.advice));
   $("looked-up").textContent = `${found.reason_code}. Looked up ${plural(found.blocks, "block")} with ${plural(found.tokens, "token")}.`;
   $("matches").hidden = !found.replicas.length;
   fill($("matches"), MATCH_COLUMNS, found.replicas.slice(0, FIRST_ENGINES).map((match) => ({ ...match, blocks: found.blocks })));
 }
 
+function clearAnswer() {
+  question += 1;
+  $("answer").textContent = "";
+  $("looked-up").textContent = "";
+  $("matches").hidden = true;
+}
+
+$("scope").onchange = clearAnswer;
+$("kind").onchange = clearAnswer;
 $("explain").onsubmit = async (event) => {
   event.preventDefault();
-  const button = event.submitter;
-  button.disabled = true;
+  clearAnswer();
+  const asked = question;
   try {
-    await explain();
+    const found = await explain();
+    if (asked === question) showAnswer(found);
   } catch (error) {
-    $("answer").textContent = error.message;
-    $("looked-up").textContent = "";
-    $("matches").hidden = true;
+    if (asked === question) $("answer").textContent = error.message;
   }
-  button.disabled = false;
 };
 
 $("sign-in").onsubmit = (event) => {
   event.preventDefault();
-  $("sign-in-error").textContent = "";
-  sessionStorage.setItem("token", $("token").value.trim());
+  // A token that was copied from a chat or a document can have invisible characters.
+  const token = $("token").value.replace(/\p{Cf}/gu, "").trim();
+  const isAscii = /^[ -~]*$/.test(token);
   $("token").value = "";
+  $("sign-in-error").textContent = isAscii ? "" : "This token has a character that isn't ASCII.";
+  if (!isAscii) return;
+  sessionStorage.setItem("token", token);
   refresh();
 };
 
@@ -275,4 +307,6 @@ $("more").onclick = () => {
   showEngines();
 };
 document.addEventListener("visibilitychange", refresh);
+// A tab that the browser has frozen can't keep its title current.
+document.addEventListener("freeze", () => (document.title = "prefixd"));
 refresh();

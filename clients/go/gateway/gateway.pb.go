@@ -98,7 +98,7 @@ type ChooseRequest struct {
 	TokenIds []uint32 `protobuf:"fixed32,5,rep,packed,name=token_ids,json=tokenIds,proto3" json:"token_ids,omitempty"`
 	// Model or adapter. It is required with token ids. With a body, it replaces the model that the body names.
 	Model string `protobuf:"bytes,6,opt,name=model,proto3" json:"model,omitempty"`
-	// Cache salt of the token ids.
+	// Cache salt of the prompt. With a body, it replaces the body's salt.
 	CacheSalt string `protobuf:"bytes,7,opt,name=cache_salt,json=cacheSalt,proto3" json:"cache_salt,omitempty"`
 	// Engines that must not be chosen. Each is a replica id, a URL or HOST:PORT.
 	ExcludedEngines []string `protobuf:"bytes,8,rep,name=excluded_engines,json=excludedEngines,proto3" json:"excluded_engines,omitempty"`

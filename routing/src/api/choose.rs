@@ -135,15 +135,21 @@ impl ChooseApi {
         }
     }
 
-    /// The body of a request, with the model that replaces its own. Of two equal keys in JSON, the last counts.
+    /// The body of a request, with the model and the salt that replace its own. Of two equal keys in JSON, the last
+    /// counts.
     fn body(&self, request: &ChooseRequest) -> RequestBody {
+        let mut replacements = Vec::new();
+        for (name, value) in [("model", &request.model), ("cache_salt", &request.cache_salt)] {
+            if !value.is_empty() {
+                replacements.push(format!(r#""{name}":{}"#, serde_json::Value::from(value.as_str())));
+            }
+        }
         let mut body = self.router.new_body(ClientId::of_tenant(&request.tenant_id));
         match request.body.trim_ascii_end().strip_suffix(b"}") {
-            Some(fields) if !request.model.is_empty() => {
+            Some(fields) if !replacements.is_empty() => {
                 let comma = if fields.trim_ascii() == b"{" { "" } else { "," };
-                let model = serde_json::Value::from(request.model.as_str());
                 body.push(request.body.slice(..fields.len()));
-                body.push(Bytes::from(format!(r#"{comma}"model":{model}}}"#)));
+                body.push(Bytes::from(format!("{comma}{}}}", replacements.join(","))));
             }
             _ if request.body.is_empty() => {}
             _ => _ = body.push(request.body.clone()),

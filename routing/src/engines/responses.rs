@@ -17,7 +17,8 @@ use prefixd_net::http_client::HttpClient;
 use prefixd_net::keys::{self, ClientId};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::Instant;
 
 /// Memory of an id in both tables.
 const ID_BYTES: usize = 320;
@@ -31,12 +32,16 @@ const MAX_REQUESTS: usize = 256;
 const MAX_REQUESTS_PER_SEARCH: usize = 32;
 /// Longest search. Gateways wait about a second for the picker.
 const TIMEOUT: Duration = Duration::from_millis(600);
+/// Longest wait for a gateway's report of an id. The client's next request can arrive before that report.
+const REPORT_WAIT: Duration = Duration::from_millis(100);
 
 /// Owners of a tenant's stored responses.
 pub(crate) struct StoredResponses {
     owners: Recent<Box<str>, Arc<str>>,
     clients: Recent<Box<str>, ClientId>,
     requests: Semaphore,
+    /// Notified when an owner is recorded.
+    has_new_owner: Notify,
 }
 
 /// Generates a response id that identifies its client.
@@ -71,7 +76,12 @@ pub(crate) fn is_plain_segment(segment: &str) -> bool {
 impl StoredResponses {
     pub(super) fn new(max_bytes: usize) -> Self {
         let max_ids = max_bytes / ID_BYTES;
-        Self { owners: Recent::new(max_ids), clients: Recent::new(max_ids), requests: Semaphore::new(MAX_REQUESTS) }
+        Self {
+            owners: Recent::new(max_ids),
+            clients: Recent::new(max_ids),
+            requests: Semaphore::new(MAX_REQUESTS),
+            has_new_owner: Notify::new(),
+        }
     }
 
     /// Whether `client` created the response; `None` if the creator is unknown.
@@ -96,10 +106,32 @@ impl StoredResponses {
         self.clients.iter()
     }
 
+    /// The recorded ids of engines, by the id of their response.
+    pub(crate) fn owners(&self) -> impl Iterator<Item = (Box<str>, Arc<str>)> {
+        self.owners.iter()
+    }
+
     /// Records the id of the engine that stores a response.
     pub(crate) fn remember(&self, id: &str, owner: &Arc<str>) {
         if is_id(id) {
             self.owners.insert(id.into(), Arc::clone(owner));
+            self.has_new_owner.notify_waiters();
+        }
+    }
+
+    /// Returns the recorded owner of a response. If some engines can't be queried, waits briefly for a report.
+    async fn recorded_owner(&self, id: &str, engines: &[Arc<Engine>]) -> Option<Arc<Engine>> {
+        let may_be_reported = engines.iter().any(|engine| !engine.may_be_contacted());
+        let deadline = Instant::now() + REPORT_WAIT;
+        loop {
+            let new_owner = self.has_new_owner.notified();
+            if let Some(owner) = self.owners.get(id) {
+                return engines.iter().find(|engine| engine.id == owner).cloned();
+            }
+            if !may_be_reported || Instant::now() >= deadline {
+                return None;
+            }
+            _ = tokio::time::timeout_at(deadline, new_owner).await;
         }
     }
 
@@ -114,9 +146,8 @@ impl StoredResponses {
         if !is_id(id) {
             return None;
         }
-        let remembered = self.owners.get(id);
-        if let Some(owner) = engines.iter().find(|engine| Some(&engine.id) == remembered.as_ref()) {
-            return Some(Arc::clone(owner));
+        if let Some(owner) = self.recorded_owner(id, &engines).await {
+            return Some(owner);
         }
         let ask = |engine: Arc<Engine>| async move {
             let _permit = self.requests.acquire().await.ok()?;

@@ -112,7 +112,7 @@ impl LiveState {
         .unwrap_or_default()
     }
 
-    /// Visits the updates that tie conversations to engines and stored responses to clients, each with its tenant.
+    /// Visits the updates that tie conversations and stored responses to engines and clients, each with its tenant.
     pub(super) fn for_each_affinity(&self, mut visit: impl FnMut(&str, Kind)) {
         let now_us = (self.index)().now_us;
         for tenant in self.pools.tenants() {
@@ -122,6 +122,13 @@ impl LiveState {
             }
             for (id, client) in tenant.responses.clients() {
                 visit(&tenant.name, Kind::StoredResponse(live::StoredResponse { id: id.into(), client: client.0 }));
+            }
+            for (id, engine) in tenant.responses.owners() {
+                // Other engines are asked for their responses.
+                if !tenant.inventory.get(&engine).is_some_and(|engine| engine.may_be_contacted()) {
+                    let owner = live::ResponseOwner { id: id.into(), engine: engine.to_string() };
+                    visit(&tenant.name, Kind::ResponseOwner(owner));
+                }
             }
         }
         self.identifier.visit_placements(now_us, |placements| visit("", Kind::Placements(placements)));

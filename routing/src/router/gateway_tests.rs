@@ -450,3 +450,32 @@ async fn a_stored_response_is_continued_on_its_engine() {
         assert_eq!((&*route.replica.id, route.reason), (replica, Reason::StoredResponse));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_continuation_waits_for_the_report_of_its_response() {
+    let site = Site::with_engines(&["a", "b", "c"]);
+    let mut first = site.route_in("t", &json!({"model": "m", "input": "hi"}), &[], &["b"]).await.unwrap();
+    let ticket = site.router.ticket(&mut first, None, Observer::Gateway);
+    let report = async {
+        tokio::time::sleep(SECOND / 20).await;
+        ticket.stored_response("r");
+    };
+    let next = json!({"model": "m", "input": "more", "previous_response_id": "r"});
+    let (route, ()) = tokio::join!(site.route(&next), report);
+    assert_eq!((&*route.replica.id, route.reason), ("b", Reason::StoredResponse));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_engines_of_stored_responses_are_saved_with_the_affinity() {
+    let site = Site::with_engines(&["a", "b", "c"]);
+    let mut first = site.route_in("t", &json!({"model": "m", "input": "hi"}), &[], &["b"]).await.unwrap();
+    site.router.ticket(&mut first, None, Observer::Gateway).stored_response("r");
+    let restarted = Site::with_engines(&["a", "b", "c"]);
+    let restore = |chunk: Vec<u8>| {
+        restarted.router.live().restore_affinity(&chunk, Duration::ZERO);
+        Ok(())
+    };
+    site.router.live().export_affinity(restore).unwrap();
+    let route = restarted.route(&json!({"model": "m", "input": "more", "previous_response_id": "r"})).await;
+    assert_eq!((&*route.replica.id, route.reason), ("b", Reason::StoredResponse));
+}

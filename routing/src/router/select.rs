@@ -441,7 +441,14 @@ impl Candidates {
         }
         let prefill = choice.prefill.and_then(at);
         let computing = prefill.as_ref().unwrap_or(&replica);
-        let cached = self.cached_in_all(sequences, choice.prefill.unwrap_or(choice.replica), computing);
+        let position = choice.prefill.unwrap_or(choice.replica);
+        let mut cached = self.cached_in_all(sequences, position, computing);
+        if assigned.is_repeat {
+            // The placements already have the prompt of the first call.
+            let blocks = sequences.iter().filter_map(|one| one.runs.get(position)).map(|run| run.blocks);
+            let tokens = blocks.fold(0, u32::saturating_add).saturating_mul(self.scheme.block_tokens);
+            cached = Cached { tokens: tokens.min(cached.tokens), is_in_index: true, ..cached };
+        }
         let in_index = first.best_blocks.saturating_mul(self.scheme.block_tokens);
         let is_estimate =
             cached.fills_gap || !self.is_reported(computing) || !sequences.iter().all(|one| one.known.is_exact);

@@ -346,3 +346,24 @@ async fn a_caller_needs_the_right_to_look_up_and_no_engine_gets_its_token() {
     assert!(stub.authorizations("/tokenize").iter().all(|header| !header.contains("gateway")));
     server.stop().await;
 }
+
+#[tokio::test]
+async fn a_repeated_call_does_not_predict_its_own_prompt() {
+    let fleet = Fleet::start(&[]).await;
+    let request = of_tokens((1_000..1_600).collect());
+    for _ in 0..2 {
+        assert_eq!(fleet.choose(request.clone()).await.cached_tokens, 0);
+    }
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn a_salt_applies_to_a_body() {
+    let fleet = Fleet::start(&[]).await;
+    let body = json!({"model": "m", "prompt": tokens()});
+    for (salt, cached_tokens) in [("", 80), ("salt", 0)] {
+        let request = ChooseRequest { cache_salt: salt.into(), ..of_body("/v1/completions", &body) };
+        assert_eq!(fleet.choose(request).await.cached_tokens, cached_tokens, "{salt}");
+    }
+    fleet.stop().await;
+}

@@ -274,6 +274,8 @@ pub struct CacheCounters {
     pub queried_tokens: u64,
     /// The tokens that were cached, in any tier.
     pub found_tokens: u64,
+    /// The part of `found_tokens` from tiers whose blocks the index may not know.
+    pub unreported_tokens: u64,
 }
 
 impl CacheCounters {
@@ -281,13 +283,15 @@ impl CacheCounters {
     pub fn since(self, earlier: Self) -> Self {
         let queried_tokens = self.queried_tokens.saturating_sub(earlier.queried_tokens);
         let found_tokens = self.found_tokens.saturating_sub(earlier.found_tokens).min(queried_tokens);
-        Self { queried_tokens, found_tokens }
+        let unreported_tokens = self.unreported_tokens.saturating_sub(earlier.unreported_tokens).min(found_tokens);
+        Self { queried_tokens, found_tokens, unreported_tokens }
     }
 
     /// Adds other counts, up to the largest value.
     pub fn add(&mut self, other: Self) {
         self.queried_tokens = self.queried_tokens.saturating_add(other.queried_tokens);
         self.found_tokens = self.found_tokens.saturating_add(other.found_tokens);
+        self.unreported_tokens = self.unreported_tokens.saturating_add(other.unreported_tokens);
     }
 }
 

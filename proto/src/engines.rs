@@ -130,6 +130,7 @@ pub fn heartbeat(message: &wire::HeartbeatRequest, at_us: u64) -> (ReplicaId, He
         counters: message.counters.map(|counters| CacheCounters {
             queried_tokens: counters.queried_tokens,
             found_tokens: counters.found_tokens,
+            unreported_tokens: counters.unreported_tokens,
         }),
     };
     (id, heartbeat)
@@ -155,6 +156,7 @@ pub fn heartbeat_message(id: ReplicaId, heartbeat: &Heartbeat) -> wire::Heartbea
         counters: heartbeat.counters.map(|counters| wire::CacheCounters {
             queried_tokens: counters.queried_tokens,
             found_tokens: counters.found_tokens,
+            unreported_tokens: counters.unreported_tokens,
         }),
     }
 }

@@ -622,9 +622,11 @@ type CacheCounters struct {
 	// Prompt tokens that the engine has looked for in its cache.
 	QueriedTokens uint64 `protobuf:"varint,1,opt,name=queried_tokens,json=queriedTokens,proto3" json:"queried_tokens,omitempty"`
 	// The part of these that it has found, in any tier.
-	FoundTokens   uint64 `protobuf:"varint,2,opt,name=found_tokens,json=foundTokens,proto3" json:"found_tokens,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	FoundTokens uint64 `protobuf:"varint,2,opt,name=found_tokens,json=foundTokens,proto3" json:"found_tokens,omitempty"`
+	// The part of found_tokens from tiers whose blocks the producer may not report, such as a shared store.
+	UnreportedTokens uint64 `protobuf:"varint,3,opt,name=unreported_tokens,json=unreportedTokens,proto3" json:"unreported_tokens,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *CacheCounters) Reset() {
@@ -667,6 +669,13 @@ func (x *CacheCounters) GetQueriedTokens() uint64 {
 func (x *CacheCounters) GetFoundTokens() uint64 {
 	if x != nil {
 		return x.FoundTokens
+	}
+	return 0
+}
+
+func (x *CacheCounters) GetUnreportedTokens() uint64 {
+	if x != nil {
+		return x.UnreportedTokens
 	}
 	return 0
 }
@@ -1007,10 +1016,11 @@ const file_prefixd_engine_v1_engine_proto_rawDesc = "" +
 	"\n" +
 	"first_rank\x18\f \x01(\rR\tfirstRank\x12<\n" +
 	"\bcounters\x18\r \x01(\v2 .prefixd.engine.v1.CacheCountersR\bcounters\x122\n" +
-	"\x15ignores_resume_points\x18\x0e \x01(\bR\x13ignoresResumePoints\"Y\n" +
+	"\x15ignores_resume_points\x18\x0e \x01(\bR\x13ignoresResumePoints\"\x86\x01\n" +
 	"\rCacheCounters\x12%\n" +
 	"\x0equeried_tokens\x18\x01 \x01(\x04R\rqueriedTokens\x12!\n" +
-	"\ffound_tokens\x18\x02 \x01(\x04R\vfoundTokens\"N\n" +
+	"\ffound_tokens\x18\x02 \x01(\x04R\vfoundTokens\x12+\n" +
+	"\x11unreported_tokens\x18\x03 \x01(\x04R\x10unreportedTokens\"N\n" +
 	"\x11HeartbeatResponse\x12!\n" +
 	"\fneeds_report\x18\x01 \x01(\bR\vneedsReport\x12\x16\n" +
 	"\x06period\x18\x02 \x01(\x04R\x06period\"\xa2\x01\n" +

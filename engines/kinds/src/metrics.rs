@@ -36,6 +36,8 @@ pub struct RankMetrics {
     pub hit_tokens: f64,
     /// Prompt tokens that were found in the second tier.
     pub second_tier_hit_tokens: f64,
+    /// The part of `second_tier_hit_tokens` from the engine's own host memory; `None` if the metrics don't tell.
+    pub host_hit_tokens: Option<f64>,
     /// A counter of tokens or steps that rises whenever the engine computes.
     pub work_counter: Option<f64>,
     /// A value that changes only if the engine computes, but not with all of its work.
@@ -148,6 +150,18 @@ impl RankMetrics {
             return self.second_tier_query_tokens;
         }
         (self.prompt_tokens - self.hit_tokens).max(self.second_tier_hit_tokens)
+    }
+
+    /// Prompt tokens that have come from prefill engines. The engine counts them as hits of the second tier.
+    pub fn transferred_tokens(&self) -> f64 {
+        if self.pulls.has_peer_tier { 0.0 } else { self.pulls.tokens.min(self.second_tier_hit_tokens) }
+    }
+
+    /// Hits from outside the engine, such as from a peer or a shared store. Its events may not announce such blocks.
+    pub fn external_hit_tokens(&self) -> f64 {
+        let in_host_tier = if self.has_host_tier { self.second_tier_hit_tokens - self.pulls.tokens } else { 0.0 };
+        let in_engine = self.host_hit_tokens.unwrap_or(in_host_tier);
+        self.second_tier_hit_tokens - self.transferred_tokens() - in_engine
     }
 
     /// Prompt tokens that were computed.

@@ -242,7 +242,12 @@ fn add_sample(rank: &mut RankMetrics, name: &str, sample: &Sample<'_>) -> bool {
         "generation_tokens_total" => *rank.work_marker.get_or_insert(0.0) += value,
         "prompt_tokens_total" => rank.prompt_tokens += value,
         "cached_tokens_total" if sample.has_label("cache_source", "device") => rank.hit_tokens += value,
-        "cached_tokens_total" => rank.second_tier_hit_tokens += value,
+        "cached_tokens_total" => {
+            rank.second_tier_hit_tokens += value;
+            if sample.has_label("cache_source", "host") {
+                *rank.host_hit_tokens.get_or_insert(0.0) += value;
+            }
+        }
         "max_total_num_tokens" => rank.capacity_tokens = Some(value),
         "page_size" => rank.block_tokens = value as u32,
         _ => return false,

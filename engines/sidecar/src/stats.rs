@@ -16,8 +16,8 @@ const MAX_PRESSURE: f32 = 0.9;
 pub struct EngineStats {
     /// Load and recent hit rate.
     pub stats: ReplicaStats,
-    /// Totals since the engine's start.
-    pub counters: CacheCounters,
+    /// Totals since the engine's start; `None` for a decode engine, whose prompts its prefill engines have counted.
+    pub counters: Option<CacheCounters>,
 }
 
 /// Computes the statistics of a replica from its metrics, which are read once a second.
@@ -60,17 +60,26 @@ impl StatsTracker {
             kv_capacity_tokens: metrics.capacity_tokens.map(|tokens| tokens as u64),
             ..Default::default()
         };
-        let counters = CacheCounters {
-            queried_tokens: metrics.queries() as u64,
-            found_tokens: (metrics.hit_tokens + metrics.second_tier_hit_tokens) as u64,
-        };
-        EngineStats { stats, counters }
+        EngineStats { stats, counters: counters(metrics) }
     }
 
     /// Prompt tokens that the engine computes in a second, because they are not cached.
     pub fn prefill_rate(&self) -> f64 {
         if self.seconds > 0.0 { self.prefilled / self.seconds } else { 0.0 }
     }
+}
+
+/// Returns the totals of an engine, unless most of the tokens that it lacks come from prefill engines.
+fn counters(metrics: &RankMetrics) -> Option<CacheCounters> {
+    let transferred = metrics.transferred_tokens();
+    if transferred > (metrics.queries() - metrics.hit_tokens).max(0.0) / 2.0 {
+        return None;
+    }
+    Some(CacheCounters {
+        queried_tokens: (metrics.queries() - transferred) as u64,
+        found_tokens: (metrics.hit_tokens + metrics.second_tier_hit_tokens - transferred) as u64,
+        unreported_tokens: metrics.external_hit_tokens() as u64,
+    })
 }
 
 /// Returns the load from 0 to [`MAX_PRESSURE`]. It is the fraction of requests that wait, counting the request that is
@@ -131,7 +140,7 @@ sglang:page_size{model_name="m"} 16.0
         assert!(off.ranks[&0].is_prefix_caching_off);
         let mut tracker = StatsTracker::default();
         let EngineStats { stats, counters } = tracker.update(rank, 1.0);
-        assert_eq!(counters, CacheCounters { queried_tokens: 1_000, found_tokens: 260 });
+        assert_eq!(counters, Some(CacheCounters { queried_tokens: 1_000, found_tokens: 260, unreported_tokens: 10 }));
         assert_eq!((stats.running_requests, stats.waiting_requests), (Some(3), Some(1)));
         assert_eq!((stats.t2_hit_tokens, stats.t2_query_tokens, stats.kv_capacity_tokens), (10, 40, Some(2080)));
         assert_eq!((stats.hit_rate, stats.kv_usage), (0.25, Some(0.9)));
@@ -156,6 +165,22 @@ sglang:page_size{model_name="m"} 16.0
         assert_eq!((stats.hit_rate, stats.pressure), (0.6, 0.0));
         assert_eq!((stats.t2_hit_tokens, stats.t2_query_tokens), (10, 40));
         assert_eq!(metrics.ranks[&0].block_tokens, 16);
+    }
+
+    #[test]
+    fn hits_in_a_shared_store_are_marked_and_transfers_are_no_hits() {
+        let counters_of = |kind, page: String| counters(&parse(kind, &page).unwrap().ranks[&0]);
+        let with_store = format!("{SGLANG}sglang:cached_tokens_total{{cache_source=\"storage\"}} 20.0\n");
+        let expected = CacheCounters { queried_tokens: 100, found_tokens: 90, unreported_tokens: 20 };
+        assert_eq!(counters_of(Kind::Sglang, with_store), Some(expected));
+
+        let with_transfers = |tokens: u32| {
+            let hits = format!("vllm:external_prefix_cache_hits_total{{engine=\"0\"}} {tokens}");
+            format!("{VLLM}{hits}\nvllm:prompt_tokens_cached_by_source_total{{engine=\"0\",source=\"p2p\"}} {tokens}\n")
+        };
+        let expected = CacheCounters { queried_tokens: 900, found_tokens: 250, unreported_tokens: 0 };
+        assert_eq!(counters_of(Kind::Vllm, with_transfers(100)), Some(expected));
+        assert_eq!(counters_of(Kind::Vllm, with_transfers(740)), None);
     }
 
     #[test]

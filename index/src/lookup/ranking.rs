@@ -80,6 +80,11 @@ impl Ranking {
         self.match_count
     }
 
+    /// Tokens of the longest match. There must be a match.
+    pub(crate) fn longest_tokens(&self) -> i32 {
+        self.longer.first().map_or(self.shortest_tokens, |found| found.tokens)
+    }
+
     /// Number of matches with at least this many tokens.
     pub(crate) fn count_at_least(&self, tokens: i32) -> usize {
         if tokens <= self.shortest_tokens {

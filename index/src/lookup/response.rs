@@ -76,6 +76,8 @@ pub struct AnswerRef<'i> {
     pub adapter_echo: bool,
     /// See [`LookupAnswer::accesses`].
     pub accesses: Vec<EntryAccesses>,
+    /// Tokens of the longest match, if a threshold has refused it. A prefix that all replicas hold is such a match.
+    pub refused_tokens: i32,
     pub(crate) scores: Scores<'i>,
 }
 
@@ -99,13 +101,27 @@ pub struct ScoreRef<'i> {
 impl<'i> AnswerRef<'i> {
     #[inline]
     pub(crate) fn prefix_match(ranked: RankedMatches<'i>, accesses: Vec<EntryAccesses>) -> Self {
-        Self { reason: Reason::PrefixMatch, gate: None, adapter_echo: true, accesses, scores: Scores::Ranked(ranked) }
+        Self {
+            reason: Reason::PrefixMatch,
+            gate: None,
+            adapter_echo: true,
+            accesses,
+            refused_tokens: 0,
+            scores: Scores::Ranked(ranked),
+        }
     }
 
     /// Answer to a request for which `gate` refused a PREFIX_MATCH.
     #[inline]
     pub(crate) fn fallback(reason: Reason, gate: Gate, scores: &'i [ReplicaScore]) -> Self {
-        Self { reason, gate: Some(gate), adapter_echo: true, accesses: Vec::new(), scores: Scores::Listed(scores) }
+        Self {
+            reason,
+            gate: Some(gate),
+            adapter_echo: true,
+            accesses: Vec::new(),
+            refused_tokens: 0,
+            scores: Scores::Listed(scores),
+        }
     }
 
     /// Answer to a request that was refused before the index was read.

@@ -129,7 +129,12 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             self.answer_with_sizes(rules, &sizes.fallback, &mut spare, |retry, retry_trace| {
                 // If the retry matches nothing, the first try explains the refusal better.
                 if retry.gate == Some(Gate::NoMatch) && first_trace.is_some() {
-                    let answer = AnswerRef { gate: first.gate, accesses: Vec::new(), ..*retry };
+                    let answer = AnswerRef {
+                        gate: first.gate,
+                        refused_tokens: first.refused_tokens,
+                        accesses: Vec::new(),
+                        ..*retry
+                    };
                     return on_result(&answer, first_trace);
                 }
                 on_result(retry, retry_trace)
@@ -185,7 +190,11 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
                 let scope = names.map(|names| &*names.scope);
                 let pick = if gate.reason() == Reason::NoHint { self.affinity(&resolved, rules, scope) } else { None };
                 let reason = if pick.is_some() { Reason::AffinityHint } else { gate.reason() };
-                on_result(&AnswerRef::fallback(reason, gate, pick.as_slice()), Some(&trace))
+                let mut answer = AnswerRef::fallback(reason, gate, pick.as_slice());
+                if matches!(gate, Gate::MinimumMatchedTokens | Gate::RoutingFloor) {
+                    answer.refused_tokens = ranking.longest_tokens();
+                }
+                on_result(&answer, Some(&trace))
             }
         }
     }

@@ -54,7 +54,7 @@ pub(super) fn summarize(key: u64, samples: &[&Sample], counts: TokenCounts, engi
     let sampling_error = samples.iter().map(|sample| prompt_tokens(sample).powi(2)).sum::<f64>().sqrt();
     let min_hits = hinted - sampling_error - spread_tokens(samples, engine_count);
     let max_hits = found + sampling_error + in_flight_tokens(samples) + unsampled.max(0.0);
-    ModelLookups { key, asked, found, min_hits, max_hits }
+    ModelLookups { key, asked, found, min_hits, max_hits, asked_earlier: 0.0 }
 }
 
 /// The tokens of the lookups that a sample stands for.
@@ -95,13 +95,15 @@ fn in_flight_tokens(samples: &[&Sample]) -> f64 {
 /// Adds the lookups of another node to `total`.
 pub(super) fn add(total: &mut ModelLookups, other: &ModelLookups) {
     total.asked += other.asked;
+    total.asked_earlier += other.asked_earlier;
     total.found += other.found;
     total.min_hits += other.min_hits;
     total.max_hits += other.max_hits;
 }
 
-/// Compares the lookups on all nodes with the counts of all engines in the same time.
-pub(super) fn compare(lookups: &ModelLookups, engines: CacheCounters) -> Option<Disagreement> {
+/// Compares the lookups on all nodes with the counts of all engines in the same time. `late_tokens` are those of the
+/// requests that were looked up before that time, and that the engines may have counted only within it.
+pub(super) fn compare(lookups: &ModelLookups, engines: CacheCounters, late_tokens: f64) -> Option<Disagreement> {
     let queried = engines.queried_tokens as f64;
     let hits = engines.found_tokens as f64;
     let common = lookups.asked.min(queried);
@@ -110,9 +112,9 @@ pub(super) fn compare(lookups: &ModelLookups, engines: CacheCounters) -> Option<
     }
     let is_far_above =
         |larger: f64, smaller: f64| larger - smaller > MIN_DIFFERENCE * common && smaller < MAX_RATIO * larger;
-    let bypassing = queried - common;
-    let unsent = lookups.asked - common;
-    if is_far_above(hits - bypassing, lookups.max_hits) {
+    let bypassing = queried - common + late_tokens;
+    let unsent = lookups.asked - common + late_tokens;
+    if is_far_above(hits - engines.unreported_tokens as f64 - bypassing, lookups.max_hits) {
         Some(Disagreement::EnginesFindMore)
     } else if is_far_above(lookups.min_hits - unsent, hits) {
         Some(Disagreement::LookupsFindMore)

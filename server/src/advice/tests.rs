@@ -163,7 +163,7 @@ impl Fleet {
     }
 
     fn count(&mut self, queried_tokens: u64, found_tokens: u64) {
-        self.counted.add(CacheCounters { queried_tokens, found_tokens });
+        self.counted.add(CacheCounters { queried_tokens, found_tokens, unreported_tokens: 0 });
     }
 
     /// Looks up prompts of 1,600 tokens, of which the index has the first `indexed`. After each lookup, the engines
@@ -506,5 +506,32 @@ fn a_node_that_forgets_lookups_too_early_does_not_ask_for_more_lookups() {
     for (short_of_memory, fix) in [("acme", "more memory"), ("another", "look up the prompts")] {
         let findings = engines::findings(&view, &BTreeSet::from([short_of_memory.into()]), fleet.now_us);
         assert_finding(&findings, "blocks_unplaced", &["\"a\" (50%)", fix]);
+    }
+}
+
+#[test]
+fn hits_in_a_tier_without_events_are_no_finding() {
+    let mut fleet = Fleet::new(0.0);
+    for _ in 0..2 * REQUESTS {
+        let prompt = vec![fleet.log_index as u32; 1_600];
+        fleet.look_up(request(&prompt));
+        fleet.compute(engine("a"), &prompt);
+        fleet.counted.add(CacheCounters { queried_tokens: 1_600, found_tokens: 1_600, unreported_tokens: 1_600 });
+        assert_eq!(fleet.findings, []);
+    }
+}
+
+#[test]
+fn an_engine_that_counts_requests_at_their_end_is_no_finding() {
+    const ANSWER_S: u32 = 30;
+    let mut fleet = Fleet::new(0.0);
+    for second in 0..4 * ANSWER_S {
+        let prompt = vec![second % ANSWER_S; 1_600];
+        fleet.look_up(request(&prompt));
+        fleet.compute(engine("a"), &prompt);
+        if let Some(began) = second.checked_sub(ANSWER_S) {
+            fleet.count(1_600, if began < ANSWER_S { 0 } else { 1_600 });
+        }
+        assert_eq!(fleet.findings, [], "{second}");
     }
 }

@@ -42,7 +42,7 @@ const UNFOLLOWED_HINTS_FIX: &str = "the likely causes are that the gateway doesn
 #[derive(Default)]
 pub(crate) struct Traffic {
     samples: Vec<Sample>,
-    /// The counts of each evaluation, and its time.
+    /// The counts of each evaluation in the last two windows, and its time.
     counts: Vec<(Instant, HashMap<u64, TokenCounts>)>,
     /// Names that have had a producer since this node started. If such a name has no producer now, its engines are
     /// assumed to be scaled to zero, and its lookups don't count toward the finding `names_unknown`.
@@ -65,7 +65,7 @@ impl Traffic {
         let Observations { mut samples, counts, peer_totals } = new;
         hit_rates::set_weights(&mut samples, &counts);
         self.counts.push((now, counts));
-        self.counts.retain(|(at, _)| now < *at + WINDOW);
+        self.counts.retain(|(at, _)| now < *at + 2 * WINDOW);
         // With a quota of 0, the operator has decided that a tenant's lookups miss.
         self.samples.extend(samples.into_iter().filter(|sample| view.full_quota(&sample.names.tenant) != Some(0)));
         self.samples.retain(|sample| now < sample.at + WINDOW);
@@ -97,30 +97,37 @@ impl Traffic {
         let mut missed_hits = None;
         for model in &models {
             let key = model_key(model.tenant, model.model);
-            let counts = self.sum_counts(key);
+            let [counts, earlier] = self.sum_counts(key, now);
             let engine_count = view.replica_stats(model.tenant, model.model).len();
             let mut lookups = hit_rates::summarize(key, &model.samples, counts, engine_count);
+            lookups.asked_earlier = earlier.asked as f64;
             totals.push(lookups);
             for of_peer in peer_totals.iter().filter(|of_peer| of_peer.key == key) {
                 hit_rates::add(&mut lookups, of_peer);
             }
             if missed_hits.is_none() {
-                missed_hits = model.disagreement(&lookups, counts, view).or_else(|| model.unindexed(view, now_us, now));
+                // SGLang counts a request at its end, so an earlier surplus of lookups may be in the engines' counts.
+                let late_tokens = (lookups.asked_earlier - earlier.engines.queried_tokens as f64).max(0.0);
+                missed_hits = model
+                    .disagreement(&lookups, counts, late_tokens, view)
+                    .or_else(|| model.unindexed(view, now_us, now));
             }
         }
         findings.extend(missed_hits);
         Evaluation { findings, totals }
     }
 
-    /// Returns the counts of a model in the whole window.
-    fn sum_counts(&self, key: u64) -> TokenCounts {
-        let mut total = TokenCounts::default();
-        for counts in self.counts.iter().filter_map(|(_, by_model)| by_model.get(&key)) {
+    /// Returns the counts of a model in the current window, and in the window before.
+    fn sum_counts(&self, key: u64, now: Instant) -> [TokenCounts; 2] {
+        let mut totals = [TokenCounts::default(); 2];
+        for (at, by_model) in &self.counts {
+            let Some(counts) = by_model.get(&key) else { continue };
+            let total = &mut totals[usize::from(now >= *at + WINDOW)];
             total.asked += counts.asked;
             total.hinted += counts.hinted;
             total.engines.add(counts.engines);
         }
-        total
+        totals
     }
 
     /// Returns the models whose engines are busy under a tenant that no lookup names. If the tenant of their lookups
@@ -247,8 +254,14 @@ impl ModelSamples<'_> {
     }
 
     /// Reports that the `lookups` on all nodes [disagree](hit_rates) with the engines' counters.
-    fn disagreement(&self, lookups: &ModelLookups, counts: TokenCounts, view: &View) -> Option<Finding> {
-        let fix = match hit_rates::compare(lookups, counts.engines)? {
+    fn disagreement(
+        &self,
+        lookups: &ModelLookups,
+        counts: TokenCounts,
+        late_tokens: f64,
+        view: &View,
+    ) -> Option<Finding> {
+        let fix = match hit_rates::compare(lookups, counts.engines, late_tokens)? {
             Disagreement::EnginesFindMore => likely_causes(&self.samples, view.full_quota(self.tenant).is_some()),
             Disagreement::LookupsFindMore => UNFOLLOWED_HINTS_FIX.to_owned(),
         };

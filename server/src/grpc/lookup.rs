@@ -147,10 +147,10 @@ impl GrpcContext {
     /// Counts the entries and the tokens that a lookup has matched.
     fn record_matches<B>(&self, request: &LookupRequest<'_, B>, answer: &AnswerRef<'_>) {
         self.access_counts.record(answer.accesses.clone());
-        let matched = answer.scores().map(|score| score.matched_tokens).max().unwrap_or(0);
+        let hinted = answer.scores().map(|score| score.matched_tokens).max().unwrap_or(0);
         let asked = prompt_token_count(request);
-        self.metrics.lookups.record_tokens(asked, matched);
-        self.reporting.index_live.samples.count_lookup(request.tenant, request.model, asked, matched);
+        self.metrics.lookups.record_tokens(asked, hinted.max(answer.refused_tokens));
+        self.reporting.index_live.samples.count_lookup(request.tenant, request.model, asked, hinted);
     }
 
     /// Adds a lookup to the [samples](crate::lookup_samples). The caller has claimed the sample.

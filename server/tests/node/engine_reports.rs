@@ -405,7 +405,7 @@ async fn the_increases_of_an_engines_counters_are_its_measured_hits() {
             model_id: "m".into(),
             replica_id: "r1".into(),
             epoch,
-            counters: Some(api::CacheCounters { queried_tokens, found_tokens }),
+            counters: Some(api::CacheCounters { queried_tokens, found_tokens, unreported_tokens: 0 }),
             ..Default::default()
         };
         client.heartbeat(heartbeat).await.unwrap();

@@ -138,7 +138,7 @@ async fn each_address_each_lost_registration_and_each_reading_reaches_the_cluste
 
         cluster.0.send_modify(|known| known.address = None);
         let load = ReplicaStats { running_requests: Some(round), ..Default::default() };
-        stats.send_replace(Some(EngineStats { stats: load.clone(), counters: CacheCounters::default() }));
+        stats.send_replace(Some(EngineStats { stats: load.clone(), counters: Some(CacheCounters::default()) }));
         cluster.wait_for("another registration", is_reported).await;
         let is_current = |known: &Known| known.heartbeat.epoch == known.epoch;
         cluster.wait_for("the load", |known| is_current(known) && known.heartbeat.stats.as_ref() == Some(&load)).await;

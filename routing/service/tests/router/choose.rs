@@ -367,3 +367,22 @@ async fn a_salt_applies_to_a_body() {
     }
     fleet.stop().await;
 }
+
+#[tokio::test]
+async fn a_lookup_of_a_prefix_that_all_engines_hold_counts_as_matched() {
+    let server = start_node(&[]).await;
+    for name in ["a", "b"] {
+        register(&server, engine(name, &format!("{name}.invalid:8000")), &tokens()).await;
+    }
+    let request = prefixd_proto::inferencecache::LookupRouteRequest {
+        tenant_id: "t".into(),
+        model_id: "m".into(),
+        hash_scheme: "vllm".into(),
+        token_ids: tokens(),
+        ..Default::default()
+    };
+    let response = server.client().await.lookup_route(request).await.unwrap().into_inner();
+    assert_ne!(response.reason_code, "PREFIX_MATCH");
+    assert_eq!(server.metric(MATCHED).await, Some(80.0));
+    server.stop().await;
+}

@@ -16,6 +16,13 @@ import (
 	"prefixd.invalid/client/gateway"
 )
 
+var (
+	// With these reasons, the nodes have ruled out all engines, so the client doesn't fall back.
+	finalReasons = []string{"none_allowed", "unknown_model", "unknown_pool"}
+	// These statuses are faults of the engine. Any other 5xx may be caused by the request.
+	unreachableStatuses = []int{0, 502, 503, 504}
+)
+
 // ChosenRequest is a request and its engine. It counts as load of that engine until it ends, so always defer
 // [ChosenRequest.Close]. Only Retry waits for a node: progress is sent in the background.
 //
@@ -23,7 +30,7 @@ import (
 type ChosenRequest struct {
 	// Engine has the replica id, URL and headers of the engine. It is nil if there is no engine for the request.
 	Engine *gateway.Engine
-	// Reason says why the engine was chosen, or why there is none. It begins with "fallback" unless a node has chosen.
+	// Reason says why the engine was chosen, or why there is none. It begins with "fallback" unless a node has decided.
 	Reason string
 	// PromptTokens is the length of the prompt; 0 unless a node has chosen.
 	PromptTokens int
@@ -39,6 +46,7 @@ type ChosenRequest struct {
 	// request is a copy of the caller's request. Its excluded engines include those that have failed it.
 	request *gateway.ChooseRequest
 	model   modelKey
+	isRetry bool
 	// While the request is open, it counts either on a node or in the fallback's chooser.
 	progress      *progressQueue
 	requestID     uint64
@@ -49,8 +57,8 @@ type ChosenRequest struct {
 // Choose chooses the engine for a request, by the engines' caches and by the requests of all gateways. The client sets
 // RequestId and KnownEnginesVersion in its own copy. The body and the token ids must not change until the request ends.
 //
-// If the nodes name no engine before the context ends, the client chooses among the last known engines of the model,
-// or else among AllowedEngines. If there are none either, the result's Engine is nil.
+// If the nodes can't choose before the context ends, the client chooses among the last known engines of the model, or
+// else among AllowedEngines. If there are none either, or if the nodes rule out all engines, the result's Engine is nil.
 func (c *Client) Choose(ctx context.Context, request *gateway.ChooseRequest) *ChosenRequest {
 	own := shallowCopy(request)
 	chosen := &ChosenRequest{client: c, request: own, model: newModelKey(own)}
@@ -81,12 +89,13 @@ func (r *ChosenRequest) Close() {
 }
 
 // Fail reports that the engine has failed, with its HTTP status, or with 0 if it sent none. After 0 or a 5xx, all
-// requests of this client avoid the engine for 10 seconds.
+// requests of this client avoid the engine for 10 seconds. After a retry, the only 5xx with this effect are 502, 503
+// and 504, because the request itself may cause the others.
 func (r *ChosenRequest) Fail(httpStatus int) {
 	if r.Engine == nil || !r.end(gateway.Progress_FAILED, httpStatus) {
 		return
 	}
-	if httpStatus == 0 || httpStatus >= 500 {
+	if slices.Contains(unreachableStatuses, httpStatus) || (httpStatus >= 500 && !r.isRetry) {
 		r.client.fallback.recordEngineFailure(r.request.TenantId, r.Engine.ReplicaId, time.Now())
 	}
 	r.request.ExcludedEngines = append(r.request.ExcludedEngines, r.Engine.ReplicaId)
@@ -99,7 +108,7 @@ func (r *ChosenRequest) Retry(ctx context.Context, httpStatus int) bool {
 		r.Close()
 	}
 	r.Fail(httpStatus)
-	*r = ChosenRequest{client: r.client, request: r.request, model: r.model}
+	*r = ChosenRequest{client: r.client, request: r.request, model: r.model, isRetry: true}
 	if ctx.Err() != nil {
 		r.Reason = ctx.Err().Error()
 		return false
@@ -139,7 +148,7 @@ func (r *ChosenRequest) choose(ctx context.Context) {
 		err = r.askNodes(ctx, r.request, nil)
 	}
 	if err == nil {
-		if r.Engine == nil {
+		if r.Engine == nil && !slices.Contains(finalReasons, r.Reason) {
 			r.fallBack(failed, r.Reason)
 		}
 		return

@@ -154,3 +154,44 @@ func TestACallerThatGivesUpBlamesNeitherTheNodesNorTheEngine(t *testing.T) {
 		t.Error("the cancellation affects other requests")
 	}
 }
+
+func TestAResponseIDEndsTheDelayOfItsBatch(t *testing.T) {
+	queue := newProgressQueue()
+	queue.add(1, "a")
+	queue.push(&gateway.Progress{RequestId: 1, Event: gateway.Progress_FIRST_TOKEN})
+	began := time.Now()
+	queue.collect(progressDelay)
+	if waited := time.Since(began); waited < progressDelay {
+		t.Errorf("an ordinary event waited only %v", waited)
+	}
+	go queue.push(&gateway.Progress{RequestId: 1, Event: gateway.Progress_COMPLETED, ResponseId: "resp_1"})
+	queue.collect(time.Minute)
+	if waited := time.Since(began); waited >= time.Minute {
+		t.Errorf("a response id waited %v", waited)
+	}
+}
+
+func TestAnEmptyClusterLeavesTheEnginesForAMinuteAfterTheirLastListing(t *testing.T) {
+	f := newFallback()
+	key, start := modelKey{model: "a"}, time.Now()
+	learn(f, "a", start)
+	confirmed := start.Add(time.Hour)
+	f.recordAnswer(key, &gateway.ChooseResponse{EnginesVersion: 7}, confirmed)
+	f.recordAnswer(key, &gateway.ChooseResponse{Reason: "no_engine"}, confirmed.Add(emptyClusterGrace/2))
+	if chosenURL(f, chat("a", "")) == "" {
+		t.Error("the engines were forgotten too early")
+	}
+	f.recordAnswer(key, &gateway.ChooseResponse{Reason: "no_engine"}, confirmed.Add(emptyClusterGrace))
+	if url := chosenURL(f, chat("a", "")); url != "" {
+		t.Errorf("chose %q", url)
+	}
+}
+
+func TestAnUnknownModelLosesItsEngines(t *testing.T) {
+	f := newFallback()
+	learn(f, "a", time.Now())
+	f.recordAnswer(modelKey{model: "a"}, &gateway.ChooseResponse{Reason: "unknown_model"}, time.Now())
+	if url := chosenURL(f, chat("a", "")); url != "" {
+		t.Errorf("chose %q", url)
+	}
+}

@@ -22,6 +22,9 @@ const (
 	failureMemory = 10 * time.Second
 	// Time for which requests skip the nodes after none of them has answered.
 	outagePause = time.Second
+	// Time after their last listing for which engines serve although the nodes know none. An emptied cluster learns
+	// them again.
+	emptyClusterGrace = time.Minute
 	// Most models whose engines are remembered.
 	maxModels = 1024
 	// Matched tokens of a conversation's usual engine. With 2, the chooser leaves it at about twice the others' load.
@@ -60,6 +63,8 @@ type knownEngines struct {
 	engines []*gateway.Engine
 	chooser *EngineChooser
 	usedAt  time.Time
+	// listedAt is the time of the last answer that had this list or its version.
+	listedAt time.Time
 }
 
 func newFallback() *fallback {
@@ -83,15 +88,23 @@ func (f *fallback) enginesVersion(key modelKey, now time.Time) uint64 {
 	return known.version
 }
 
-// recordAnswer records the answer of a node, and keeps its list of engines if it has one.
+// recordAnswer records the answer of a node, and keeps, confirms or forgets the model's engines.
 func (f *fallback) recordAnswer(key modelKey, response *gateway.ChooseResponse, now time.Time) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.nextProbe = time.Time{}
+	known := f.models[key]
 	if len(response.Engines) == 0 {
+		switch {
+		case known == nil:
+		case response.EnginesVersion != 0:
+			known.listedAt = now
+		case response.Reason == "unknown_model",
+			response.Reason == "no_engine" && now.Sub(known.listedAt) >= emptyClusterGrace:
+			delete(f.models, key)
+		}
 		return
 	}
-	known := f.models[key]
 	if known == nil {
 		if len(f.models) >= maxModels {
 			f.forgetOldestModel(now)
@@ -99,7 +112,7 @@ func (f *fallback) recordAnswer(key modelKey, response *gateway.ChooseResponse, 
 		known = &knownEngines{chooser: NewEngineChooser()}
 		f.models[key] = known
 	}
-	known.version, known.engines, known.usedAt = response.EnginesVersion, response.Engines, now
+	known.version, known.engines, known.usedAt, known.listedAt = response.EnginesVersion, response.Engines, now, now
 }
 
 func (f *fallback) forgetOldestModel(now time.Time) {

@@ -25,6 +25,8 @@ const (
 type progressQueue struct {
 	// changed wakes the sender when an event is queued.
 	changed chan struct{}
+	// urgent ends the sender's delay. A request that refers to a stored response may follow its report at once.
+	urgent chan struct{}
 
 	mu sync.Mutex
 	// open has the tenant of each open request.
@@ -38,6 +40,7 @@ type progressQueue struct {
 func newProgressQueue() *progressQueue {
 	return &progressQueue{
 		changed: make(chan struct{}, 1),
+		urgent:  make(chan struct{}, 1),
 		open:    map[uint64]string{},
 		queued:  map[string][]*gateway.Progress{},
 	}
@@ -65,9 +68,25 @@ func (q *progressQueue) push(progress *gateway.Progress) {
 		q.queued[tenant] = append(q.queued[tenant], progress)
 		q.queuedCount++
 	}
+	if progress.ResponseId != "" {
+		notify(q.urgent)
+	}
+	notify(q.changed)
+}
+
+// notify leaves a signal in a channel, unless it has one already.
+func notify(signals chan struct{}) {
 	select {
-	case q.changed <- struct{}{}:
+	case signals <- struct{}{}:
 	default:
+	}
+}
+
+// collect waits for further events, until the delay has passed or an event has a response id.
+func (q *progressQueue) collect(delay time.Duration) {
+	select {
+	case <-q.urgent:
+	case <-time.After(delay):
 	}
 }
 
@@ -107,7 +126,7 @@ func (c *Client) sendProgress(node *node) {
 	for !node.progress.stopIfIdle() {
 		select {
 		case <-node.progress.changed:
-			time.Sleep(progressDelay)
+			node.progress.collect(progressDelay)
 		case <-time.After(time.Until(runningAt)):
 		case <-c.nodes.ctx.Done():
 			return

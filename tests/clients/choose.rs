@@ -163,6 +163,49 @@ pub async fn a_failed_engine_is_avoided_unless_no_other_is_left(languages: &[Lan
     .await;
 }
 
+pub async fn a_request_that_fails_everywhere_costs_one_engine(languages: &[Language]) {
+    with_nodes(languages, [Behavior::Healthy], async |driver, _| {
+        expect_engine(driver, choose("a"), Some("e0")).await;
+        for next in [Some("e1"), Some("e2"), None] {
+            expect_engine(driver, retry(500), next).await;
+        }
+        expect_engine(driver, choose("b"), Some("e1")).await;
+    })
+    .await;
+}
+
+pub async fn a_stored_response_stays_with_its_engine(languages: &[Language]) {
+    with_nodes(languages, [Behavior::Healthy], async |driver, nodes| {
+        nodes[0].set_owner("e1");
+        // The second request gets the engine although the client avoids it.
+        for _ in 0..2 {
+            expect_engine(driver, choose("a"), Some("e1")).await;
+            expect_engine(driver, retry(503), None).await;
+        }
+    })
+    .await;
+}
+
+pub async fn engines_that_the_nodes_rule_out_get_no_request(languages: &[Language]) {
+    with_nodes(languages, [Behavior::Healthy], async |driver, nodes| {
+        expect_engine(driver, choose("a"), Some("e0")).await;
+        for reason in ["none_allowed", "unknown_pool"] {
+            nodes[0].set_refusal(reason);
+            expect_engine(driver, choose("a"), None).await;
+        }
+        for reason in ["no_engine", "starting", "busy", "unknown_body"] {
+            nodes[0].set_refusal(reason);
+            expect_fallback(driver, choose("a")).await;
+        }
+        // After the first of these reasons, the client no longer knows the engines.
+        for reason in ["unknown_model", "starting"] {
+            nodes[0].set_refusal(reason);
+            expect_engine(driver, choose("a"), None).await;
+        }
+    })
+    .await;
+}
+
 pub async fn the_known_engines_serve_while_no_node_answers(languages: &[Language]) {
     with_nodes(languages, [Behavior::Healthy], async |driver, nodes| {
         expect_engine(driver, choose("a"), Some("e0")).await;

@@ -8,33 +8,42 @@ pub const ENGINES: [&str; 3] = ["e0", "e1", "e2"];
 /// Version of the list of engines.
 pub const ENGINES_VERSION: u64 = 7;
 
-/// What a node has received, oldest first.
+/// What a node has received, oldest first, and how it answers.
 #[derive(Clone, Default)]
 pub struct FakeGateway {
     pub choices: Vec<ChooseRequest>,
     /// Events with their tenants.
     pub progress: Vec<(String, Progress)>,
+    /// If set, the node names and lists no engine, for this reason.
+    pub refusal: Option<&'static str>,
+    /// If set, the only engine that can be chosen, as for a stored response.
+    pub owner: Option<&'static str>,
 }
 
 impl FakeGateway {
-    /// Answers Choose, with `reason` as the reason.
+    /// Answers Choose, with `reason` as the reason for an engine.
     pub fn choose(&mut self, message: &[u8], reason: &str) -> ChooseResponse {
         let request = ChooseRequest::decode(message).unwrap();
+        self.choices.push(request.clone());
+        if let Some(refusal) = self.refusal {
+            return ChooseResponse { reason: refusal.to_owned(), ..Default::default() };
+        }
         let engines = ENGINES.map(engine);
         let is_excluded = |engine: &Engine| {
             request.excluded_engines.iter().any(|name| [&engine.replica_id, &engine.url].contains(&name))
         };
-        let response = ChooseResponse {
-            engine: engines.iter().find(|engine| !is_excluded(engine)).cloned(),
+        let can_serve = |engine: &Engine| self.owner.is_none_or(|owner| engine.replica_id == owner);
+        let chosen = engines.iter().find(|engine| can_serve(engine) && !is_excluded(engine)).cloned();
+        let reason = if chosen.is_some() { reason } else { "none_allowed" };
+        ChooseResponse {
+            engine: chosen,
             reason: reason.to_owned(),
             prompt_tokens: 48,
             cached_tokens: 32,
             is_exact: true,
             engines_version: ENGINES_VERSION,
             engines: if request.known_engines_version == ENGINES_VERSION { Vec::new() } else { engines.into() },
-        };
-        self.choices.push(request);
-        response
+        }
     }
 
     pub fn report_progress(&mut self, message: &[u8]) {

@@ -93,6 +93,16 @@ impl FakeNode {
         self.gateway.lock().unwrap().clone()
     }
 
+    /// Lets Choose answer without an engine, for this reason.
+    pub fn set_refusal(&self, reason: &'static str) {
+        self.gateway.lock().unwrap().refusal = Some(reason);
+    }
+
+    /// Lets Choose name only this engine.
+    pub fn set_owner(&self, replica_id: &'static str) {
+        self.gateway.lock().unwrap().owner = Some(replica_id);
+    }
+
     async fn serve(self: Arc<Self>, tcp: TcpStream) -> Result<(), h2::Error> {
         tcp.set_nodelay(true).unwrap();
         let mut connection = h2::server::handshake(tcp).await?;

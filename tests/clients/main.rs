@@ -22,8 +22,11 @@ macro_rules! cases {
             cases!($(#[$attribute])* choose::a_choice_sends_the_unchanged_request, $languages);
             cases!($(#[$attribute])* choose::a_failed_engine_is_avoided_unless_no_other_is_left, $languages);
             cases!($(#[$attribute])* choose::a_first_body_that_is_too_large_gets_an_engine, $languages);
+            cases!($(#[$attribute])* choose::a_request_that_fails_everywhere_costs_one_engine, $languages);
             cases!($(#[$attribute])* choose::a_retry_names_another_engine, $languages);
+            cases!($(#[$attribute])* choose::a_stored_response_stays_with_its_engine, $languages);
             cases!($(#[$attribute])* choose::an_outage_delays_few_requests, $languages);
+            cases!($(#[$attribute])* choose::engines_that_the_nodes_rule_out_get_no_request, $languages);
             cases!($(#[$attribute])* choose::overlapping_attempts_have_the_same_request_id, $languages);
             cases!($(#[$attribute])* choose::progress_reaches_the_node_that_answered, $languages);
             cases!($(#[$attribute])* choose::stalled_progress_delays_no_request, $languages);

@@ -149,6 +149,87 @@ async def test_failed_engines_are_tried_again_if_no_other_is_left(client: Any) -
         assert (request.engine, request.reason) == ("a", "r")
 
 
+def refuse(node: FakeNode, reason: str) -> None:
+    """Lets a node answer without an engine."""
+    node.answer = lambda request, context: (
+        pb.ChooseResponse(reason=reason) if isinstance(request, pb.ChooseRequest) else first_engine(request, context)
+    )
+
+
+async def engine_of(client: Any, **keywords: Any) -> Any:
+    async with choose(client, BODY, CHAT, **keywords) as request:
+        return request.engine
+
+
+async def test_a_response_id_ends_the_delay_of_its_batch(client: Any, scripted: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_progress, "_BATCH_DELAY_S", 40)
+    async with choose(client, BODY, CHAT) as request:
+        request.first_token()
+        await engine_of(client)
+        assert events(scripted) == []
+        request.response_id = "resp_1"
+    await until(lambda: "resp_1" in [report.response_id for report in progress(scripted)])
+
+
+@pytest.mark.parametrize(("status", "following"), [(500, "b"), (502, "c"), (0, "c")])
+async def test_only_the_first_engine_is_avoided_after_a_500(client: Any, status: int, following: str) -> None:
+    async with choose(client, BODY, CHAT) as request:
+        assert await result(request.retry(status))
+        request.fail(status)
+    assert await engine_of(client) == following
+
+
+async def test_a_stored_response_stays_with_its_engine(client: Any, scripted: FakeNode) -> None:
+    assert await engine_of(client) == "a"
+
+    def only_b(request: Any, context: object) -> Message:
+        if not isinstance(request, pb.ChooseRequest):
+            return first_engine(request, context)
+        if "b" in request.excluded_engines:
+            return pb.ChooseResponse(reason="none_allowed", engines_version=7)
+        return pb.ChooseResponse(engine=ENGINES[1], reason="stored_response", engines_version=7)
+
+    scripted.answer = only_b
+    # The second request gets the engine although the client avoids it.
+    for _ in range(2):
+        async with choose(client, BODY, CHAT) as request:
+            assert (request.engine, request.reason) == ("b", "stored_response")
+            assert not await result(request.retry(503))
+
+
+async def test_engines_that_the_nodes_rule_out_get_no_request(client: Any, scripted: FakeNode) -> None:
+    assert await engine_of(client) == "a"
+    for reason in ("none_allowed", "unknown_pool"):
+        refuse(scripted, reason)
+        async with choose(client, BODY, CHAT, engines=["a"]) as request:
+            assert (request.engine, request.reason) == (None, reason)
+    for reason in ("no_engine", "starting", "busy", "unknown_body"):
+        refuse(scripted, reason)
+        assert await engine_of(client) is not None, reason
+    # After the first of these reasons, the client no longer knows the engines.
+    for reason in ("unknown_model", "starting"):
+        refuse(scripted, reason)
+        assert await engine_of(client) is None, reason
+
+
+async def test_an_empty_cluster_leaves_the_engines_for_a_minute(client: Any, scripted: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    now = [time.monotonic()]
+    monkeypatch.setattr(_choices, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    await engine_of(client)
+    now[0] += 3600
+    # This answer has only the version of the list.
+    await engine_of(client)
+    refuse(scripted, "no_engine")
+    now[0] += 59
+    assert await engine_of(client) is not None
+    now[0] += 2
+    assert await engine_of(client) is None
+    # A removed engine is still registered.
+    client._choices.learn_registered("default", "m", [prefixd.Engine("a", "http://a:8000")])
+    assert await engine_of(client) is None
+    assert await engine_of(client, engines=["x:1"]) == "x:1"
+
+
 @pytest.mark.parametrize("code", [grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.OUT_OF_RANGE, grpc.StatusCode.PERMISSION_DENIED])
 async def test_the_fallback_uses_the_last_known_engines_of_the_model(
     client: Any, scripted: FakeNode, code: grpc.StatusCode, caplog: pytest.LogCaptureFixture

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import aiohttp
@@ -194,6 +195,45 @@ async def test_the_gateway_uses_a_secured_index_and_serves_an_adapter(
                 body = {"model": model, "prompt": prompt}
                 async with http.post(f"http://{gateway}/v1/completions", json=body, headers={"x-api-key": "k"}) as response:
                     assert (response.headers["x-matched-tokens"], (await response.json())["key"]) == (matched, "k")
+
+
+async def test_the_gateway_serves_other_names_and_relays_the_last_failure(own_node: Callable[[], Node], start: Start) -> None:
+    node = own_node()
+
+    async def answer(names: list[str], request: web.BaseRequest) -> web.Response:
+        if request.path == "/v1/models":
+            # The node must not learn the second name from its own probes.
+            return web.json_response({"data": [{"id": name} for name in (names if "x-api-key" in request.headers else [MODEL])]})
+        if request.path != "/v1/completions":
+            return web.Response(status=200 if request.path == "/health" else 404)
+        status = (await request.json()).get("status", 200)
+        return web.json_response({"status": status}, status=status, headers={"retry-after": "7"})
+
+    old, new = RawTestServer(partial(answer, [MODEL])), RawTestServer(partial(answer, [MODEL, "alias"]))
+    async with old, new, aiohttp.ClientSession() as http:
+        with Client(node.grpc) as producer, reserve_address() as gateway, ExitStack() as stack:
+            for name, engine in (("old", old), ("new", new)):
+                reporter = producer.report_engine(name, MODEL, block_tokens=16, address=f"http://127.0.0.1:{engine.port}")
+                stack.enter_context(reporter).add_tokens(range(16))
+                reporter.flush()
+            flags = [f"--server={node.grpc}", f"--model={MODEL}", "--lookup-timeout=10", "--port", gateway.split(":")[1]]
+            start(sys.executable, ROOT / "examples/gateway.py", *flags)
+            wait_until_choosable(node, "default", MODEL, await wait_for_engines(http, f"http://{gateway}", 2))
+
+            async def post(model: str, status: int = 200, first: int = 0) -> aiohttp.ClientResponse:
+                body = {"model": model, "prompt": list(range(first, first + 32)), "status": status}
+                response = await http.post(f"http://{gateway}/v1/completions", json=body, headers={"x-api-key": "k"})
+                await response.read()
+                return response
+
+            assert (await post(MODEL)).headers["x-exact"] == "true"
+            for first in range(6):
+                response = await post("alias", first=first)
+                assert (response.status, response.headers["x-engine"], response.headers["x-exact"]) == (200, "new", "false")
+            assert (await post("unknown")).status == 400
+            for status in (429, 500):
+                response = await post(MODEL, status)
+                assert (response.status, response.headers["retry-after"], await response.json()) == (status, "7", {"status": status})
 
 
 def test_the_producer_reports_stored_and_evicted_blocks(node: Node, start: Start) -> None:

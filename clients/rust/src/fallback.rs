@@ -15,6 +15,9 @@ use tonic::Code;
 const FAILURE_MEMORY: Duration = Duration::from_secs(10);
 /// Time for which requests skip the nodes after none of them has answered.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
+/// Time after their last listing for which engines serve although the nodes know none. An emptied cluster learns them
+/// again.
+const EMPTY_CLUSTER_GRACE: Duration = Duration::from_secs(60);
 /// Most models whose engines are remembered.
 const MAX_MODELS: usize = 1_024;
 /// Matched tokens of a conversation's usual engine. With 2, the chooser leaves it at about twice the others' load.
@@ -58,6 +61,8 @@ struct KnownEngines {
     engines: Vec<Engine>,
     chooser: EngineChooser,
     used_at: Instant,
+    /// Time of the last answer that had this list or its version.
+    listed_at: Instant,
 }
 
 impl Fallback {
@@ -69,11 +74,18 @@ impl Fallback {
         known.version
     }
 
-    /// Records the answer of a node, and takes its list of engines if it has one.
+    /// Records the answer of a node, and takes, confirms or forgets the model's engines.
     pub(crate) fn record_answer(&self, key: &ModelKey, response: &mut ChooseResponse, now: Instant) {
         let mut state = self.lock();
         state.next_probe = None;
         if response.engines.is_empty() {
+            let Some(known) = state.models.get_mut(key) else { return };
+            let is_expired = response.reason == "no_engine" && now >= known.listed_at + EMPTY_CLUSTER_GRACE;
+            if response.engines_version != 0 {
+                known.listed_at = now;
+            } else if is_expired || response.reason == "unknown_model" {
+                state.models.remove(key);
+            }
             return;
         }
         let chooser = state.models.remove(key).map(|known| known.chooser).unwrap_or_default();
@@ -83,7 +95,7 @@ impl Fallback {
             state.models.remove(&oldest);
         }
         let engines = std::mem::take(&mut response.engines);
-        let known = KnownEngines { version: response.engines_version, engines, chooser, used_at: now };
+        let known = KnownEngines { version: response.engines_version, engines, chooser, used_at: now, listed_at: now };
         state.models.insert(key.clone(), known);
     }
 

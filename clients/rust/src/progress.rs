@@ -3,6 +3,7 @@
 use prefixd_api::gateway::{Progress, ReportProgressRequest, progress::Event};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 use tokio::sync::Notify;
 
 /// Further events are dropped while this many are queued.
@@ -16,6 +17,8 @@ pub(crate) struct ProgressQueue {
     state: Mutex<State>,
     /// Wakes the sender when an event is queued.
     pub(crate) changed: Notify,
+    /// Ends the sender's delay. A request that refers to a stored response may follow its report at once.
+    urgent: Notify,
 }
 
 #[derive(Default)]
@@ -37,6 +40,7 @@ impl ProgressQueue {
 
     /// Queues an event of an open request. An end closes the request, even if the queue is full.
     pub(crate) fn push(&self, progress: Progress) {
+        let is_urgent = !progress.response_id.is_empty();
         let mut state = self.lock();
         let tenant = match progress.event() {
             Event::Running | Event::FirstToken => state.open.get(&progress.request_id).cloned(),
@@ -47,7 +51,18 @@ impl ProgressQueue {
         {
             state.queued.push((tenant, progress));
         }
+        if is_urgent {
+            self.urgent.notify_one();
+        }
         self.changed.notify_one();
+    }
+
+    /// Waits for further events, until the delay has passed or an event has a response id.
+    pub(crate) async fn collect(&self, delay: Duration) {
+        tokio::select! {
+            () = self.urgent.notified() => {}
+            () = tokio::time::sleep(delay) => {}
+        }
     }
 
     /// Removes the queued events, and returns them as calls. `lists_open` adds RUNNING for each open request.
@@ -107,6 +122,17 @@ mod tests {
         let of_a = ("a".to_owned(), vec![event(1, Event::FirstToken), event(1, Event::Completed)]);
         assert_eq!(calls, [of_a, ("b".to_owned(), vec![event(2, Event::Running)])]);
         assert!(!queue.stop_if_idle());
+    }
+
+    #[tokio::test]
+    async fn a_response_id_ends_the_delay_of_its_batch() {
+        let queue = ProgressQueue::default();
+        queue.open(1, "a");
+        queue.push(event(1, Event::FirstToken));
+        let mut batch = std::pin::pin!(queue.collect(Duration::MAX));
+        assert!(tokio::time::timeout(Duration::ZERO, &mut batch).await.is_err());
+        queue.push(Progress { response_id: "resp_1".into(), ..event(1, Event::Completed) });
+        assert!(tokio::time::timeout(Duration::from_secs(10), batch).await.is_ok());
     }
 
     #[test]

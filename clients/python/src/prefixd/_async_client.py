@@ -88,8 +88,8 @@ class AsyncClient:
     ) -> AsyncChosenRequest:
         """Chooses the engine for a request, by the engines' caches and the load of all gateways. Use it in a `with` statement.
 
-        It never fails because of the cluster or of the prompt. If the nodes name no engine within `lookup_timeout`, the client
-        chooses among the last known engines of the model, or else among `engines`.
+        It never fails because of the cluster or of the prompt. If the nodes can't choose within `lookup_timeout`, the client
+        chooses among the last known engines of the model, or else among `engines`. If they rule out all engines, there is none.
 
         Args:
             body: Unchanged JSON body of a chat, a completion, or a request to the Responses or Messages API.

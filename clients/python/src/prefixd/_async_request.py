@@ -22,6 +22,10 @@ _LOG = logging.getLogger("prefixd")
 _REPEAT_LOG_S = 60.0
 _MAX_BODY_BYTES = 64 << 20
 """A larger body isn't sent. The nodes refuse what exceeds their --max-message-bytes."""
+_FINAL_REASONS = ("none_allowed", "unknown_model", "unknown_pool")
+"""With these reasons, the nodes have ruled out all engines, so the client doesn't fall back."""
+_UNREACHABLE_STATUSES = (0, 502, 503, 504)
+"""These are faults of the engine. Any other 5xx may be caused by the request."""
 
 
 class AsyncChosenRequest:
@@ -34,7 +38,7 @@ class AsyncChosenRequest:
         self, cluster: AsyncCluster, choices: Choices, progress: AsyncProgress, call: pb.ChooseRequest, excluded: Iterable[str]
     ) -> None:
         self.engine: str | None = None
-        """Replica id of the engine; None if no engine is known, or if all are excluded."""
+        """Replica id of the engine; None if no engine is known, or if all are excluded or ruled out by the nodes."""
         self.url = ""
         """Base URL of the engine; empty if it has registered no address."""
         self.headers: dict[str, str] = {}
@@ -55,6 +59,7 @@ class AsyncChosenRequest:
         self._progress = progress
         self._call = call
         self._excluded = list(excluded)
+        self._is_retry = False
         self._has_first_token = False
         # While the request is open, one of these two counts it.
         self._ticket: Ticket | None = None
@@ -85,11 +90,14 @@ class AsyncChosenRequest:
     def fail(self, status: int = 0) -> None:
         """Reports that the engine has failed. Without a status, or after 5xx, all requests avoid the engine for 10 seconds.
 
+        After a retry, the only 5xx with this effect are 502, 503 and 504, because the request itself may cause the others.
+
         Args:
             status: HTTP status of the engine's response; 0 if there is none.
         """
         is_open = self._ticket is not None or self._in_flight is not None
-        if self.engine is not None and is_open and (status == 0 or status >= 500):
+        is_engine_fault = status in _UNREACHABLE_STATUSES or (status >= 500 and not self._is_retry)
+        if self.engine is not None and is_open and is_engine_fault:
             self._choices.avoid(self._call.tenant_id, self.engine)
         self._end(pb.Progress.FAILED, status)
 
@@ -99,6 +107,7 @@ class AsyncChosenRequest:
         if self.engine is None:
             return False
         self._excluded.append(self.engine)
+        self._is_retry = True
         await self._choose()
         return self.engine is not None
 
@@ -106,15 +115,18 @@ class AsyncChosenRequest:
         """Asks the nodes for an engine, and otherwise chooses among the last known engines."""
         self._has_first_token = False
         self.response_id = ""
-        self.error = None
-        response = await self._ask_nodes()
+        avoided = [engine for engine in self._choices.avoided(self._call.tenant_id) if engine not in self._excluded]
+        response = await self._ask_nodes(avoided)
+        if avoided and self._ticket is None and self.error is None:
+            # Only an avoided engine may be left, such as the one that has a stored response.
+            response = await self._ask_nodes([])
         self.prompt_tokens = response.prompt_tokens
         self.cached_tokens = response.cached_tokens
         self.is_exact = response.is_exact
         self.reason = response.reason
         if self._ticket is not None:
             self._use(_messages.engine(response.engine))
-        elif (fallback := self._choices.fall_back(self._call, self._excluded)) is not None:
+        elif self.reason not in _FINAL_REASONS and (fallback := self._choices.fall_back(self._call, self._excluded)) is not None:
             self._use(fallback.engine)
             self._in_flight = fallback.in_flight
             self.prompt_tokens, self.cached_tokens, self.is_exact, self.reason = fallback.prompt_tokens, 0, False, "fallback"
@@ -125,11 +137,14 @@ class AsyncChosenRequest:
         else:
             self.engine, self.url, self.headers = None, "", {}
 
-    async def _ask_nodes(self) -> pb.ChooseResponse:
+    async def _ask_nodes(self, avoided: list[str]) -> pb.ChooseResponse:
         """Calls `Choose`, and opens the ticket if the response has an engine."""
         call = self._call
         call.request_id = secrets.randbits(64) or 1
-        self._choices.prepare(call, self._excluded)
+        call.excluded_engines[:] = [*self._excluded, *avoided]
+        known = self._choices.known_model(call)
+        call.known_engines_version = known.version
+        self.error = None
         try:
             response, node = await self._call_nodes()
         except PrefixdError as error:
@@ -139,7 +154,7 @@ class AsyncChosenRequest:
                 self._choices.logged_at = time.monotonic()
                 _LOG.warning("Choose failed, so requests go to the last known engines: %s", error)
             return pb.ChooseResponse(reason="fallback")
-        self._choices.learn(call, response)
+        self._choices.learn(call, response, known)
         if response.HasField("engine"):
             self._ticket = Ticket(node, call.tenant_id, call.request_id)
             self._progress.open(self._ticket, self)

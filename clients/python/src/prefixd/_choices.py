@@ -22,6 +22,8 @@ _FAILURE_S = 10.0
 """Time for which all requests avoid a failed engine."""
 _OUTAGE_PAUSE_S = 1.0
 """Time for which requests skip the nodes after none of them has answered."""
+_EMPTY_CLUSTER_S = 60.0
+"""Time after their last listing for which engines serve although the nodes know none. An emptied cluster learns them again."""
 _MAX_MODELS = 1024
 _TOKEN_BYTES = 4
 """Estimated size of a token in a body."""
@@ -34,11 +36,13 @@ _MODEL = re.compile(rb'"model"\s*:\s*"([^"\\]{1,256})"')
 
 @dataclass(slots=True)
 class _Model:
-    """The last known engines of a model."""
+    """The last known engines of a model; none if the nodes have ruled them out."""
 
     engines: list[Engine] = field(default_factory=list)
     version: int = 0
     """`engines_version` of the list; 0 if the list doesn't come from `Choose`."""
+    listed_at: float = -math.inf
+    """Time of the last answer that had this list or its version."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,20 +67,18 @@ class Choices:
         self.logged_at = -math.inf
         """Time of the last warning about a failed call."""
 
-    def prepare(self, call: pb.ChooseRequest, excluded: Collection[str]) -> None:
-        """Adds to a call the engines to avoid, and the version of the known engines."""
+    def known_model(self, call: pb.ChooseRequest) -> _Model:
+        """Returns the known engines of the model that a call seems to name."""
         # To parse a long body would cost more than the call. A wrong guess only makes the node send its list.
         guess = None if call.model else _MODEL.search(call.body)
         name = guess[1].decode(errors="replace") if guess else call.model
         with self._lock:
-            model = self._models.get((call.tenant_id, call.pool, name)) or _Model()
-            avoided = self._avoided(call.tenant_id)
-        if avoided:
-            candidates = _candidates(model.engines, call.allowed_engines, excluded)
-            if candidates and all(_is_named(engine, avoided) for engine in candidates):
-                avoided = []
-        call.excluded_engines[:] = [*excluded, *(engine for engine in avoided if engine not in excluded)]
-        call.known_engines_version = model.version
+            return self._models.get((call.tenant_id, call.pool, name)) or _Model()
+
+    def avoided(self, tenant: str) -> list[str]:
+        """Returns the engines that have failed recently."""
+        with self._lock:
+            return self._avoided(tenant)
 
     def check_outage(self, timeout_s: float) -> None:
         """Raises `UnavailableError` if a request shouldn't wait for the nodes. During an outage, only one at a time does."""
@@ -93,19 +95,32 @@ class Choices:
         with self._lock:
             self._outage = (time.monotonic() + _OUTAGE_PAUSE_S, str(error)) if isinstance(error, UnavailableError) else None
 
-    def learn(self, call: pb.ChooseRequest, response: pb.ChooseResponse) -> None:
-        """Keeps the list of engines that a response has."""
+    def learn(self, call: pb.ChooseRequest, response: pb.ChooseResponse, known: _Model) -> None:
+        """Keeps, confirms or forgets the engines of a model. `known` has the version that the call has sent."""
+        now = time.monotonic()
         if response.engines:
             key = (call.tenant_id, call.pool, _model_name(call, _parse(call.body)))
             with self._lock:
-                self._store(key, _Model([_messages.engine(engine) for engine in response.engines], response.engines_version))
+                self._store(key, _Model([_messages.engine(engine) for engine in response.engines], response.engines_version, now))
+        elif response.engines_version != 0:
+            known.listed_at = now
+        elif response.reason in ("unknown_model", "no_engine"):
+            key = (call.tenant_id, call.pool, _model_name(call, _parse(call.body)))
+            with self._lock:
+                model = self._models.get(key)
+                if model is not None and (response.reason == "unknown_model" or now >= model.listed_at + _EMPTY_CLUSTER_S):
+                    self._models[key] = _Model()
 
     def learn_registered(self, tenant: str, name: str, engines: list[Engine]) -> None:
-        """Keeps the registered engines of a model. A list from `Choose` is better, because it has engines without a sidecar too."""
+        """Keeps the registered engines of a model, unless `Choose` has listed its engines or has ruled them out.
+
+        `Choose` also knows the engines without a sidecar, and the registered engines that an operator has removed.
+        """
         key = (tenant, "", name)
         with self._lock:
-            if key not in self._models or self._models[key].version == 0:
-                self._store(key, _Model(engines))
+            old = self._models.get(key)
+            if engines and (old is None or (old.version == 0 and old.engines and old.engines != engines)):
+                self._store(key, _Model(engines, 0, time.monotonic()))
 
     def known_engines(self, tenant: str, name: str) -> list[Engine]:
         """Returns the last known engines of a model."""

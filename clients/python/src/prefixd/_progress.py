@@ -61,7 +61,8 @@ class _Progress:
                 self._open.pop(ticket, None)
             if len(self._queue) < _MAX_QUEUED:
                 self._queue.append((ticket, progress))
-        self._wake_sender()
+        # A request that refers to the stored response may follow at once.
+        self._wake_sender(is_urgent=bool(progress.response_id))
 
     def _wait_s(self) -> float | None:
         """Returns the time until the open requests are due, or None if the sender must end."""
@@ -104,7 +105,7 @@ class _Progress:
     def _start_sender(self) -> None:
         raise NotImplementedError
 
-    def _wake_sender(self) -> None:
+    def _wake_sender(self, *, is_urgent: bool) -> None:
         raise NotImplementedError
 
 
@@ -115,6 +116,7 @@ class Progress(_Progress):
         super().__init__()
         self._cluster = cluster
         self._wake = threading.Event()
+        self._batch_due = threading.Event()
         self._sender: threading.Thread | None = None
 
     def _start_sender(self) -> None:
@@ -124,14 +126,17 @@ class Progress(_Progress):
             sender.start()
             self._sender = sender
 
-    def _wake_sender(self) -> None:
+    def _wake_sender(self, *, is_urgent: bool) -> None:
+        if is_urgent:
+            self._batch_due.set()
         self._wake.set()
 
     def _run(self) -> None:
         calls: list[Any] = []
         while (wait_s := self._wait_s()) is not None:
             self._wake.wait(wait_s)
-            time.sleep(_BATCH_DELAY_S)
+            self._batch_due.wait(_BATCH_DELAY_S)
+            self._batch_due.clear()
             self._wake.clear()
             calls = self._send(self._cluster, calls)
         for call in self._send(self._cluster, calls) if self._is_closed else calls:
@@ -140,7 +145,7 @@ class Progress(_Progress):
     def close(self) -> None:
         """Cancels the open requests, and waits for the last reports."""
         self._is_closed = True
-        self._wake.set()
+        self._wake_sender(is_urgent=True)
         if self._sender is not None:
             self._sender.join()
 
@@ -152,22 +157,24 @@ class AsyncProgress(_Progress):
         super().__init__()
         self._cluster = cluster
         self._wake = asyncio.Event()
+        self._batch_due = asyncio.Event()
         self._sender: asyncio.Task[None] | None = None
 
     def _start_sender(self) -> None:
         # The task must not inherit the trace of the request that starts it.
         self._sender = contextvars.Context().run(asyncio.create_task, self._run())
 
-    def _wake_sender(self) -> None:
+    def _wake_sender(self, *, is_urgent: bool) -> None:
+        if is_urgent:
+            self._batch_due.set()
         self._wake.set()
 
     async def _run(self) -> None:
         calls: list[Any] = []
         while (wait_s := self._wait_s()) is not None:
-            timer = asyncio.get_running_loop().call_later(wait_s, self._wake.set)
-            await self._wake.wait()
-            timer.cancel()
-            await asyncio.sleep(_BATCH_DELAY_S)
+            await _wait(self._wake, wait_s)
+            await _wait(self._batch_due, _BATCH_DELAY_S)
+            self._batch_due.clear()
             self._wake.clear()
             calls = self._send(self._cluster, calls)
         for call in self._send(self._cluster, calls) if self._is_closed else calls:
@@ -176,6 +183,13 @@ class AsyncProgress(_Progress):
     async def close(self) -> None:
         """Cancels the open requests, and waits for the last reports."""
         self._is_closed = True
-        self._wake.set()
+        self._wake_sender(is_urgent=True)
         if self._sender is not None:
             await self._sender
+
+
+async def _wait(event: asyncio.Event, timeout_s: float) -> None:
+    """Waits for an event, and sets it after the timeout."""
+    timer = asyncio.get_running_loop().call_later(timeout_s, event.set)
+    await event.wait()
+    timer.cancel()

@@ -16,6 +16,10 @@ use tonic::{Code, Status};
 const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// Time between two reports that a request is still in flight.
 const RUNNING_INTERVAL: Duration = Duration::from_secs(5);
+/// With these reasons, the nodes have ruled out all engines, so the client doesn't fall back.
+const FINAL_REASONS: [&str; 3] = ["none_allowed", "unknown_model", "unknown_pool"];
+/// These statuses are faults of the engine. Any other 5xx may be caused by the request.
+const UNREACHABLE_STATUSES: [u16; 4] = [0, 502, 503, 504];
 
 /// A request and its engine. It counts as load of that engine until it ends; dropping it reports it as cancelled.
 ///
@@ -27,6 +31,7 @@ pub struct ChosenRequest {
     request: ChooseRequest,
     model: ModelKey,
     choice: Choice,
+    is_retry: bool,
 }
 
 /// One choice of an engine for a request.
@@ -49,12 +54,13 @@ impl Client {
     /// Chooses the engine for a request, by the engines' caches and by the requests of all gateways. The client sets
     /// `request_id` and `known_engines_version`.
     ///
-    /// If the nodes name no engine, the client chooses among the last known engines of the model, or else among
-    /// `allowed_engines`. If there are none either, [`ChosenRequest::engine`] is `None`.
+    /// If the nodes can't choose, the client chooses among the last known engines of the model, or else among
+    /// `allowed_engines`. If there are none either, or if the nodes rule out all engines, [`ChosenRequest::engine`] is
+    /// `None`.
     pub async fn choose(&self, request: ChooseRequest) -> ChosenRequest {
         let model = ModelKey::new(&request);
         let choice = self.choose_engine(&request, &model).await;
-        ChosenRequest { client: self.clone(), request, model, choice }
+        ChosenRequest { client: self.clone(), request, model, choice, is_retry: false }
     }
 
     async fn choose_engine(&self, request: &ChooseRequest, model: &ModelKey) -> Choice {
@@ -71,7 +77,11 @@ impl Client {
             answer = self.ask_nodes(request, model, &[]).await;
         }
         match answer {
-            Ok(choice) if choice.response.engine.is_some() => choice,
+            Ok(choice)
+                if choice.response.engine.is_some() || FINAL_REASONS.contains(&choice.response.reason.as_str()) =>
+            {
+                choice
+            }
             Ok(choice) => self.fall_back(request, model, &failed, &choice.response.reason),
             Err(error) => {
                 let code = error.status().map_or(Code::Unknown, Status::code);
@@ -133,7 +143,7 @@ impl Client {
         let mut running_at = Instant::now() + RUNNING_INTERVAL;
         while !progress.stop_if_idle() {
             tokio::select! {
-                () = progress.changed.notified() => tokio::time::sleep(BATCH_DELAY).await,
+                () = progress.changed.notified() => progress.collect(BATCH_DELAY).await,
                 () = tokio::time::sleep_until(running_at) => {}
             }
             let lists_open = Instant::now() >= running_at;
@@ -163,7 +173,7 @@ impl ChosenRequest {
         self.choice.response.engine.as_ref()
     }
 
-    /// Returns why the engine was chosen, or why there is none. It begins with `fallback` unless a node has chosen.
+    /// Returns why the engine was chosen, or why there is none. It begins with `fallback` unless a node has decided.
     pub fn reason(&self) -> &str {
         &self.choice.response.reason
     }
@@ -202,7 +212,8 @@ impl ChosenRequest {
     }
 
     /// Reports that the engine has failed, with its HTTP status if it sent one. After no status or a 5xx, all requests
-    /// of this client avoid the engine for 10 seconds.
+    /// of this client avoid the engine for 10 seconds. After a retry, the only 5xx with this effect are 502, 503 and
+    /// 504, because the request itself may cause the others.
     pub fn fail(mut self, status: Option<u16>) {
         self.report_failure(status);
     }
@@ -211,6 +222,7 @@ impl ChosenRequest {
     /// false if there is none.
     pub async fn retry(&mut self, status: Option<u16>) -> bool {
         self.report_failure(status);
+        self.is_retry = true;
         self.choice = self.client.choose_engine(&self.request, &self.model).await;
         self.engine().is_some()
     }
@@ -219,7 +231,7 @@ impl ChosenRequest {
         let Some(engine) = self.choice.response.engine.take() else { return };
         let status = status.unwrap_or(0);
         self.choice.report(Event::Failed, status);
-        if status == 0 || status >= 500 {
+        if UNREACHABLE_STATUSES.contains(&status) || (status >= 500 && !self.is_retry) {
             self.client.fallback.record_engine_failure(&self.request.tenant_id, &engine.replica_id, Instant::now());
         }
         self.request.excluded_engines.push(engine.replica_id);

@@ -80,3 +80,18 @@ fn one_request_at_a_time_waits_for_the_nodes_during_an_outage() {
     learn(&fallback, "a", start);
     assert!(!fallback.skips_nodes(start + OUTAGE_PAUSE, timeout));
 }
+
+#[test]
+fn an_empty_cluster_leaves_the_engines_for_a_minute_after_their_last_listing() {
+    let fallback = Fallback::default();
+    let (request, start) = (request("a", ""), Instant::now());
+    let key = ModelKey::new(&request);
+    learn(&fallback, "a", start);
+    let confirmed = start + 2 * EMPTY_CLUSTER_GRACE;
+    fallback.record_answer(&key, &mut ChooseResponse { engines_version: 7, ..Default::default() }, confirmed);
+    let mut empty = ChooseResponse { reason: "no_engine".into(), ..Default::default() };
+    fallback.record_answer(&key, &mut empty, confirmed + EMPTY_CLUSTER_GRACE / 2);
+    assert!(choose(&fallback, &request, &[]).is_some());
+    fallback.record_answer(&key, &mut empty, confirmed + EMPTY_CLUSTER_GRACE);
+    assert_eq!(choose(&fallback, &request, &[]), None);
+}

@@ -117,7 +117,8 @@ impl Site {
             key: Arc::new(|| None),
             replica_timeout: 3_600 * SECOND,
         };
-        let config = RouterConfig { engines, admission: Default::default(), journal: Default::default() };
+        let config =
+            RouterConfig { engines, admission: Default::default(), journal: Default::default(), is_on_demand: false };
         let limits = TokenLimits { max_bytes: 1 << 20, max_concurrent: 4, timeout: SECOND, request_wait: SECOND };
         let tokenizers = Arc::new(Tokenizers::new(Default::default(), limits));
         let router = Router::new(read, tokenizers, config, tokio::runtime::Handle::current());

@@ -168,6 +168,7 @@ mod tests {
             interval_s: 30,
             asked: vec![900],
             matched: vec![800],
+            without_tokens: 0,
             engines_queried: 700,
             engines_found: 600,
             lookups: 50,

@@ -40,6 +40,9 @@ class Clock(selectors.EpollSelector):
         while True:
             polls += 1
             os.sched_yield()
+            # This is much cheaper than reading the state of every thread.
+            if events := super().select(0):
+                return events
             is_quiet = self.library.is_quiet()
             if events := super().select(0 if is_quiet or polls < BUSY_POLLS else POLL_SECONDS):
                 return events

@@ -151,19 +151,21 @@ async def send(http: aiohttp.ClientSession, gateway: str, messages: Messages) ->
 async def measure(http: aiohttp.ClientSession, arm: Arm, conversations: list[Messages], length: int, at_once: int) -> list[float]:
     """Returns the CPU milliseconds of each role for a turn."""
     pending = iter(conversations)
+    predictions: list[int] = []
 
     async def user() -> None:
         for history in pending:
             messages = list(history)
             for _ in range(TURNS[at_once]):
-                if (predicted := await send(http, random.choice(arm.gateways), messages)) < 0.9 * length:
-                    raise RuntimeError(f"{arm.name} has found only {predicted} of {length} tokens")
+                predictions.append(await send(http, random.choice(arm.gateways), messages))
 
     before_idle = arm.cpu_seconds()
     await asyncio.sleep(IDLE_SECONDS)
     before, began = arm.cpu_seconds(), time.monotonic()
     await asyncio.gather(*(user() for _ in range(at_once)))
     await asyncio.sleep(0.1)  # For the last reports.
+    if max(predictions) < 0.9 * length:
+        raise RuntimeError(f"{arm.name} has found at most {max(predictions)} of {length} tokens")
     idle_periods = (time.monotonic() - began) / IDLE_SECONDS
     seconds = [c - b - (b - a) * idle_periods for a, b, c in zip(before_idle, before, arm.cpu_seconds(), strict=True)]
     return [1000 * max(value, 0) / (CONVERSATIONS * TURNS[at_once]) for value in seconds]

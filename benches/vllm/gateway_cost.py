@@ -181,7 +181,8 @@ async def compare(http: aiohttp.ClientSession, arms: list[Arm], tokenizer: Any, 
                 await send(http, gateway, list(messages))
     for at_once in TURNS:
         rounds = defaultdict(list)
-        for arm in arms * ROUNDS:
+        # A gateway that asks vLLM for the tokens of many long prompts at once runs into its timeout.
+        for arm in (arms if at_once == 1 else arms[:2]) * ROUNDS:
             rounds[arm.name].append(await measure(http, arm, conversations, length, at_once))
         for name, results in rounds.items():
             cells = [f"{median(values):.2f} ({min(values):.2f} to {max(values):.2f})" for values in zip(*results, strict=True)]

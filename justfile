@@ -164,6 +164,11 @@ peers *ARGS:
 race *ARGS:
     benches/race/run.sh {{ ARGS }}
 
+# Race several gateway processes on three nodes
+[group('measure')]
+race-gateways *ARGS:
+    benches/race/gateways.sh {{ ARGS }}
+
 # Measure the CPU time that the proxy takes for a request and for a streamed token
 [group('measure')]
 overhead *ROUTERS:

@@ -114,12 +114,12 @@ async def fleet(own_node: Callable[[], Node], start: Start, lookup_timeout: floa
 
 
 async def test_the_gateway_spreads_requests_with_one_system_prompt(fleet: Fleet) -> None:
-    # The responses are so long that all requests stay in flight.
-    responses = [await fleet.send([SYSTEM, question(number, words=100)], max_tokens=10_000) for number in range(18)]
+    # The responses are so long that all requests stay in flight. The first dozen can share one engine's batch.
+    responses = [await fleet.send([SYSTEM, question(number, words=100)], max_tokens=10_000) for number in range(54)]
     counts = Counter(response.headers["x-engine"] for response in responses)
     for response in responses:
         response.close()
-    assert min(counts[engine] for engine in fleet.engines) >= 4, counts
+    assert min(counts[engine] for engine in fleet.engines) >= 12, counts
 
 
 async def test_the_gateway_keeps_conversations_on_their_caches(fleet: Fleet) -> None:

@@ -58,7 +58,8 @@ fn refuses_a_store_that_is_older_than_its_witness() {
 
 #[test]
 fn a_damaged_log_is_refused_and_can_be_moved_aside() {
-    let damages: [(&str, fn(&mut Vec<u8>)); 4] = [
+    type Damage = fn(&mut Vec<u8>);
+    let damages: [(&str, Damage); 4] = [
         (OLD_STORE_FILE_NAME, Vec::clear),
         (OLD_STORE_FILE_NAME, |store| store.truncate(store.len() / 2)),
         (WITNESS_FILE_NAME, |witness| witness.fill(1)),

@@ -199,6 +199,8 @@ async fn conversations_keep_their_engines_through_restarts_and_upgrades() {
     cluster.nodes[0].kill();
     assert_homes(1, 1).await;
     cluster.start().await;
+    // A node becomes ready without the state of peers that answer slowly.
+    wait_for_owner(&cluster).await;
     assert_homes(0, 2).await;
     cluster.upgrade(1).await;
     assert_homes(1, 3).await;

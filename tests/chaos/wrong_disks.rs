@@ -183,16 +183,16 @@ async fn nodes_stop_when_their_data_directories_are_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn incomplete_files_of_an_earlier_build_are_not_moved() {
+async fn incomplete_files_of_a_later_release_are_not_moved() {
     let mut cluster = Cluster::new(3, &[]);
     cluster.start().await;
     let node = &mut cluster.nodes[2];
     node.kill();
     std::fs::remove_file(node.data_dir.join("identity")).unwrap();
-    let earlier = prefixd_storage::codec::encode(*b"PFPD", 1, &0_u8).unwrap();
-    std::fs::write(peer_disks_path(&node.data_dir), earlier).unwrap();
+    let later = prefixd_storage::codec::encode(*b"PFPD", 99, &0_u8).unwrap();
+    std::fs::write(peer_disks_path(&node.data_dir), later).unwrap();
     node.start();
     node.wait_failure().await;
-    assert!(node.log().contains("format version 1 is not readable"), "{}", node.log());
+    assert!(node.log().contains("format version 99 is not readable"), "{}", node.log());
     assert!(!node.data_dir.join("damaged-1").exists());
 }

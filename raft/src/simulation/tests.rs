@@ -184,5 +184,5 @@ fn detects_a_clock_that_is_read_while_applying() {
 
 #[test]
 fn detects_a_retry_that_restores_an_evicted_entry() {
-    assert_detected(369, PlantedBug::NewSessionPerRetry, false, &[Invariant::StaysEvicted]);
+    assert_detected(513, PlantedBug::NewSessionPerRetry, false, &[Invariant::StaysEvicted]);
 }

@@ -28,10 +28,10 @@ class Clock(selectors.EpollSelector):
         memory.touch()
         self.environment = {"LD_PRELOAD": str(library), "LOCKSTEP": str(memory)}
         self.now_ns = time.monotonic_ns()
-        self.library = ctypes.CDLL(str(library))
-        self.library.advance.restype = ctypes.c_long
-        self.library.advance.argtypes = self.library.watch.argtypes = [ctypes.c_long, ctypes.c_long]
-        self.library.attach(bytes(memory), ctypes.c_long(self.now_ns), ctypes.c_long(time.time_ns()))
+        self.preloaded = ctypes.CDLL(str(library))
+        self.preloaded.advance.restype = ctypes.c_long
+        self.preloaded.advance.argtypes = self.preloaded.watch.argtypes = [ctypes.c_long, ctypes.c_long]
+        self.preloaded.attach(bytes(memory), ctypes.c_long(self.now_ns), ctypes.c_long(time.time_ns()))
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if timeout == 0:
@@ -43,11 +43,11 @@ class Clock(selectors.EpollSelector):
             # This is much cheaper than reading the state of every thread.
             if events := super().select(0):
                 return events
-            is_quiet = self.library.is_quiet()
+            is_quiet = self.preloaded.is_quiet()
             if events := super().select(0 if is_quiet or polls < BUSY_POLLS else POLL_SECONDS):
                 return events
             if is_quiet:
-                self.now_ns = self.library.advance(self.now_ns + int((timeout or 1) * 1e9), TICK_NS)
+                self.now_ns = self.preloaded.advance(self.now_ns + int((timeout or 1) * 1e9), TICK_NS)
                 return []
 
 
@@ -68,4 +68,4 @@ class Loop(asyncio.SelectorEventLoop):
         """Makes the clock wait for the present threads of a process."""
         for thread in map(int, os.listdir(f"/proc/{pid}/task")):
             if thread != os.getpid():
-                self.clock.library.watch(pid, thread)
+                self.clock.preloaded.watch(pid, thread)

@@ -56,9 +56,19 @@ async fn run_as_member(
 ) -> Result<(), JoinClusterError> {
     let bootstrapped = bootstrapper.bootstrap().await?;
     start_check::check_data_directory(inner, bootstrapped.cluster_id, bootstrapped.node_id).await?;
-    let raft = start_raft(inner, &bootstrapped).await?;
+    let mut raft = start_raft(inner, &bootstrapped).await?;
     if let Some(initial_members) = &bootstrapped.initial_members {
-        initialize_raft(&raft, initial_members).await?;
+        let disk_space = &inner.context.disk_space;
+        let mut recovered_failures = disk_space.recovered_failures();
+        while let Err(error) = initialize_raft(&raft, initial_members).await {
+            if disk_space.log_failures().count == recovered_failures {
+                return Err(error.into());
+            }
+            // The disk was full. Another instance of Raft starts once there is space.
+            tokio::time::sleep(inner.context.config.timing.election_max).await;
+            recovered_failures = disk_space.recovered_failures();
+            raft = inner.context.raft.wait_until_running().await.raft.clone();
+        }
         let state = inner.membership.bootstrap_state.clone();
         let finished = environment::spawn_blocking(move || state.finish_bootstrap()).await;
         finished?.map_err(BootstrapError::Disk)?;

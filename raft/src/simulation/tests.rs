@@ -119,6 +119,11 @@ fn all_invariants_hold_under_random_faults() {
 }
 
 #[test]
+fn a_disk_that_fills_at_the_first_vote_does_not_stop_the_node() {
+    assert_eq!(run_cluster(RunOptions::new(918_001_840)).violation, None);
+}
+
+#[test]
 fn a_seed_always_gives_the_same_run() {
     let traces = Mutex::new(Vec::new());
     let run_twice = |seed| {

@@ -1,6 +1,7 @@
 """Measures the CPU time for routing a later turn on three nodes: with `Choose`, and with POST /v1/route and a ticket.
 
-Each turn goes to a random one of three gateways, and each gateway asks its own node. The nodes have a real tokenizer.
+Each turn goes to a random one of three gateways, of which each has its own node for /v1/route, and the addresses of all
+nodes for gRPC. The nodes have a real tokenizer.
 Four imitated engines answer without computing, and pass calls for tokens on to real vLLM. The engine's figure is
 therefore what routing adds. The CPU time of idle processes is subtracted. Needs the Python client.
 """
@@ -73,6 +74,7 @@ class Arm:
         self.pids: dict[str, list[int]] = {"nodes": [], "gateways": [], "engine": [engine_pid]}
         listeners = ("grpc", "http", "internal", "node", *(["route"] if name == "route" else []))
         self.nodes = [{listener: f"127.0.0.1:{fleet.free_port()}" for listener in listeners} for _ in range(NODES)]
+        self.servers = ",".join(node["grpc"] for node in self.nodes)
         self.gateways: list[str] = []
 
     def start(self, role: str, command: list[Any]) -> None:
@@ -85,7 +87,7 @@ class Arm:
             command = [binary, "serve", f"--node-name=n{number}", f"--data-dir={self.folder}/{self.name}-{number}", f"--peers={peers}"]
             self.start("nodes", [*command, *flags, *(f"--{name}-addr={address}" for name, address in node.items())])
         fleet.wait_until("the nodes", lambda: all(fleet.call(f"http://{node['http']}/readyz")[0] == 200 for node in self.nodes))
-        client = self.stack.enter_context(Client(",".join(node["grpc"] for node in self.nodes)))
+        client = self.stack.enter_context(Client(self.servers))
         reporters = [client.report_engine(url.removeprefix("http://"), fleet.MODEL, block_tokens=16, address=url) for url in engines]
         self.reporters = [self.stack.enter_context(reporter) for reporter in reporters]
 
@@ -110,16 +112,16 @@ def start_arms(stack: ExitStack, folder: Path, options: argparse.Namespace, engi
     tokenizer = [f"--tokenizer-models-dir={folder / 'models'}"]
     choose, route, lookup = (Arm(name, folder, stack, engine_pid) for name in ("choose", "route", "baseline-gateway"))
     choose.start_nodes(options.prefixd, tokenizer, engines)
-    for node in choose.nodes:
-        choose.start_gateway(chat_model.example_gateway(checkout, node["grpc"]))
+    for _ in range(NODES):
+        choose.start_gateway(chat_model.example_gateway(checkout, choose.servers))
     route.start_nodes(baseline, tokenizer, engines)
     for node in route.nodes:
         route.start_gateway([sys.executable, checkout / "benches/race/route_gateway.py", "--node", f"http://{node['route']}"])
     if not options.baseline_checkout:
         return [choose, route]
     lookup.start_nodes(baseline, [], engines)
-    for node in lookup.nodes:
-        lookup.start_gateway(chat_model.example_gateway(options.baseline_checkout, node["grpc"]))
+    for _ in range(NODES):
+        lookup.start_gateway(chat_model.example_gateway(options.baseline_checkout, lookup.servers))
     return [choose, route, lookup]
 
 

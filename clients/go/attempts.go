@@ -30,14 +30,14 @@ type attempts struct {
 	bestStaleness time.Duration
 }
 
-func newAttempts(health *nodeHealth, now, deadline time.Time) *attempts {
+func newAttempts(health *nodeHealth, preferred *node, now, deadline time.Time) *attempts {
 	a := &attempts{
 		health:  health,
 		endsAt:  deadline,
 		delay:   health.currentDelay(),
 		nextAt:  now,
 		version: health.currentVersion(),
-		queue:   health.order(),
+		queue:   health.order(preferred),
 		probe:   health.takeProbe(now),
 		running: map[*node]time.Time{},
 	}
@@ -46,6 +46,11 @@ func newAttempts(health *nodeHealth, now, deadline time.Time) *attempts {
 		a.queue = slices.Insert(others, 0, a.probe)
 	}
 	return a
+}
+
+// isRepeat returns true if the latest attempt follows one that is still running, or that has been answered.
+func (a *attempts) isRepeat() bool {
+	return len(a.running) > 1 || a.best != nil
 }
 
 // wait returns the time for which the caller waits for an outcome before it calls next again.
@@ -147,7 +152,7 @@ func (a *attempts) updateQueue(now time.Time) {
 	version := a.health.currentVersion()
 	if version != a.version || (len(a.queue) == 0 && a.best == nil) {
 		a.version = version
-		a.queue = slices.DeleteFunc(a.health.order(), func(node *node) bool {
+		a.queue = slices.DeleteFunc(a.health.order(nil), func(node *node) bool {
 			_, isRunning := a.running[node]
 			return isRunning || node == a.best
 		})

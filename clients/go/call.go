@@ -23,6 +23,15 @@ const (
 	maxPause   = 500 * time.Millisecond
 )
 
+// callPlan says how the attempts of a call are made.
+type callPlan struct {
+	kind callKind
+	// preferred is the node to try first if it is healthy. It may be nil.
+	preferred *node
+	// repeatsAreDryRuns is true if the nodes would otherwise count each attempt as a request.
+	repeatsAreDryRuns bool
+}
+
 // reply is the outcome of one attempt.
 type reply[T any] struct {
 	message T
@@ -35,7 +44,7 @@ type reply[T any] struct {
 // unary makes a call with one response. Attempts may run concurrently, so each has its own header, trailer and peer.
 // The caller's options receive those of the chosen answer.
 func unary[T any](
-	ctx context.Context, c *Client, kind callKind, options []grpc.CallOption,
+	ctx context.Context, c *Client, plan callPlan, options []grpc.CallOption,
 	attempt func(context.Context, *node, []grpc.CallOption) (T, error),
 ) (T, error) {
 	var shared []grpc.CallOption
@@ -52,7 +61,7 @@ func unary[T any](
 			shared = append(shared, option)
 		}
 	}
-	best = call(ctx, c, kind, func(ctx context.Context, node *node) (r reply[T]) {
+	best = call(ctx, c, plan, func(ctx context.Context, node *node) (r reply[T]) {
 		own := []grpc.CallOption{grpc.Header(&r.header), grpc.Trailer(&r.trailer), grpc.Peer(&r.peer)}
 		r.message, r.err = attempt(ctx, node, append(own, shared...))
 		return r
@@ -61,11 +70,12 @@ func unary[T any](
 }
 
 // call makes the attempts of a call, and returns the best answer. All attempts have ended when it returns.
-func call[T any](ctx context.Context, c *Client, kind callKind, attempt func(context.Context, *node) reply[T]) reply[T] {
+func call[T any](ctx context.Context, c *Client, plan callPlan, attempt func(context.Context, *node) reply[T]) reply[T] {
 	type outcome struct {
 		reply[T]
 		node *node
 	}
+	kind := plan.kind
 	timeout := c.config.WriteTimeout
 	if kind == read {
 		timeout = c.config.ReadTimeout
@@ -76,7 +86,7 @@ func call[T any](ctx context.Context, c *Client, kind callKind, attempt func(con
 	defer cancel()
 	started := time.Now()
 	deadline, _ := ctx.Deadline()
-	attempts := newAttempts(c.nodes.health[kind], started, deadline)
+	attempts := newAttempts(c.nodes.health[kind], plan.preferred, started, deadline)
 	outcomes := make(chan outcome)
 	cancelPrevious := func() {}
 	failure := &UnavailableError{}
@@ -90,6 +100,9 @@ func call[T any](ctx context.Context, c *Client, kind callKind, attempt func(con
 			}
 			attemptCtx, cancelAttempt := context.WithCancel(ctx)
 			cancelPrevious = cancelAttempt
+			if plan.repeatsAreDryRuns && attempts.isRepeat() {
+				attemptCtx = metadata.AppendToOutgoingContext(attemptCtx, "x-prefixd-dry-run", "true")
+			}
 			release := c.nodes.hold(node)
 			group.Go(func() {
 				defer release()

@@ -192,7 +192,8 @@ func (r *ChosenRequest) askNodes(ctx context.Context, request *gateway.ChooseReq
 	message.RequestId = 1 + rand.Uint64N(math.MaxUint64)
 	message.KnownEnginesVersion = c.fallback.enginesVersion(r.model, time.Now())
 	message.ExcludedEngines = append(message.ExcludedEngines, failed...)
-	answer, err := unary(ctx, c, read, nil, func(ctx context.Context, node *node, options []grpc.CallOption) (nodeAnswer, error) {
+	plan := callPlan{kind: read, preferred: c.fallback.preferredNode(r.model)}
+	answer, err := unary(ctx, c, plan, nil, func(ctx context.Context, node *node, options []grpc.CallOption) (nodeAnswer, error) {
 		response, err := node.gateway.Choose(ctx, message, options...)
 		return nodeAnswer{response, node}, err
 	})
@@ -201,6 +202,7 @@ func (r *ChosenRequest) askNodes(ctx context.Context, request *gateway.ChooseReq
 	}
 	response := answer.response
 	c.fallback.recordAnswer(r.model, response, time.Now())
+	c.fallback.recordPreference(r.model, response, answer.node)
 	r.Engine, r.Reason = response.Engine, response.Reason
 	if r.Engine == nil {
 		return nil

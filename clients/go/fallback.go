@@ -65,6 +65,8 @@ type knownEngines struct {
 	usedAt  time.Time
 	// listedAt is the time of the last answer that had this list or its version.
 	listedAt time.Time
+	// preferredNode is the node that has asked for the next call, or nil.
+	preferredNode *node
 }
 
 func newFallback() *fallback {
@@ -113,6 +115,28 @@ func (f *fallback) recordAnswer(key modelKey, response *gateway.ChooseResponse, 
 		f.models[key] = known
 	}
 	known.version, known.engines, known.usedAt, known.listedAt = response.EnginesVersion, response.Engines, now, now
+}
+
+// preferredNode returns the node that has asked for the next call for a model, or nil.
+func (f *fallback) preferredNode(key modelKey) *node {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if known := f.models[key]; known != nil {
+		return known.preferredNode
+	}
+	return nil
+}
+
+// recordPreference records whether the node of a response asks for the next call for a known model.
+func (f *fallback) recordPreference(key modelKey, response *gateway.ChooseResponse, answering *node) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if !response.PreferThisNode {
+		answering = nil
+	}
+	if known := f.models[key]; known != nil {
+		known.preferredNode = answering
+	}
 }
 
 func (f *fallback) forgetOldestModel(now time.Time) {

@@ -100,8 +100,9 @@ func (h *nodeHealth) state(node *node) *nodeState {
 	return &nodeState{}
 }
 
-// order returns the nodes in the order of a call: healthy nodes, stale nodes by freshness, failed nodes.
-func (h *nodeHealth) order() []*node {
+// order returns the nodes in the order of a call: healthy nodes, stale nodes by freshness, failed nodes. The
+// healthy nodes begin with preferred, which may be nil, and doesn't use up a turn.
+func (h *nodeHealth) order(preferred *node) []*node {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	order := slices.Concat(h.nodes[h.turn:], h.nodes[:h.turn])
@@ -112,6 +113,9 @@ func (h *nodeHealth) order() []*node {
 			h.states[a].failedAt.Compare(h.states[b].failedAt),
 		)
 	})
+	if at := slices.Index(order, preferred); at >= 0 && h.states[preferred].failures == 0 {
+		return slices.Insert(slices.Delete(order, at, at+1), 0, preferred)
+	}
 	h.turn = slices.Index(h.nodes, order[0])
 	if h.kind != write {
 		h.turn = (h.turn + 1) % len(order)

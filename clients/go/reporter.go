@@ -243,7 +243,7 @@ func callUntilAnswered[Request, Response any](
 		return method(node.engines, ctx, request, options...)
 	}
 	for failures := 0; ; failures++ {
-		response, err := unary(ctx, r.client, orderedWrite, nil, attempt)
+		response, err := unary(ctx, r.client, callPlan{kind: orderedWrite}, nil, attempt)
 		r.update(func() { r.err = err })
 		if err == nil || sleep(ctx, retryPause) != nil {
 			return response, err

@@ -138,7 +138,7 @@ func (s *Stream[M]) Server() string {
 func (s *Stream[M]) connect() error {
 	var mu sync.Mutex
 	var opened []*nodeStream[M]
-	best := call(s.ctx, s.client, read, func(ctx context.Context, node *node) reply[*nodeStream[M]] {
+	best := call(s.ctx, s.client, callPlan{kind: read}, func(ctx context.Context, node *node) reply[*nodeStream[M]] {
 		stream, err := s.connectTo(ctx, node)
 		if err != nil {
 			return reply[*nodeStream[M]]{err: err}

@@ -101,6 +101,30 @@ pub async fn overlapping_attempts_have_the_same_request_id(languages: &[Language
     .await;
 }
 
+pub async fn choices_follow_the_node_that_asks_for_them(languages: &[Language]) {
+    /// Chooses until a node has answered five times in a row.
+    async fn settle_on(driver: &mut Driver, node: &FakeNode) {
+        let began = Instant::now();
+        let mut streak = 0;
+        while streak < 5 {
+            assert!(began.elapsed() < WAIT_LIMIT, "the {} client doesn't stay with a node", driver.client);
+            let is_its_answer = driver.call(choose("a")).await["reason"] == node.address;
+            streak = if is_its_answer { streak + 1 } else { 0 };
+        }
+    }
+    with_nodes(languages, [Behavior::Healthy; 3], async |driver, nodes| {
+        nodes[0].set_preferred(true);
+        settle_on(driver, &nodes[0]).await;
+        nodes[0].set_preferred(false);
+        nodes[1].set_preferred(true);
+        settle_on(driver, &nodes[1]).await;
+        nodes[1].set(Behavior::Silent);
+        nodes[2].set_preferred(true);
+        settle_on(driver, &nodes[2]).await;
+    })
+    .await;
+}
+
 pub async fn progress_reaches_the_node_that_answered(languages: &[Language]) {
     with_nodes(languages, [Behavior::Healthy; 3], async |driver, nodes| {
         let mut answered = Vec::new();

@@ -70,6 +70,18 @@ pub async fn the_freshest_stale_node_answers(languages: &[Language]) {
     .await;
 }
 
+pub async fn a_lookup_on_several_nodes_counts_once(languages: &[Language]) {
+    for behavior in [Behavior::Stale(5_000), Behavior::Silent] {
+        with_nodes(languages, [behavior; 3], async |driver, nodes| {
+            driver.call(lookup()).await;
+            let calls: usize = nodes.iter().map(|node| node.calls()).sum();
+            let counted: usize = nodes.iter().map(|node| node.counted_calls()).sum();
+            assert!(calls > 1 && counted == 1, "the {} client: {counted} of {calls} calls count", driver.client);
+        })
+        .await;
+    }
+}
+
 pub async fn a_silent_node_stalls_a_producer_once(languages: &[Language]) {
     with_nodes(languages, [Behavior::Healthy; 3], async |driver, nodes| {
         publish(driver).await;

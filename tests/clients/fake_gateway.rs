@@ -18,6 +18,8 @@ pub struct FakeGateway {
     pub refusal: Option<&'static str>,
     /// If set, the only engine that can be chosen, as for a stored response.
     pub owner: Option<&'static str>,
+    /// True if the node asks for the next call.
+    pub is_preferred: bool,
 }
 
 impl FakeGateway {
@@ -43,6 +45,7 @@ impl FakeGateway {
             is_exact: true,
             engines_version: ENGINES_VERSION,
             engines: if request.known_engines_version == ENGINES_VERSION { Vec::new() } else { engines.into() },
+            prefer_this_node: self.is_preferred,
         }
     }
 

@@ -5,6 +5,7 @@ use crate::fake_gateway::FakeGateway;
 use bytes::Bytes;
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream};
+use prefixd_proto::DRY_RUN_HEADER;
 use prefixd_proto::engine::{RegisterResponse, ReportResponse, report_response};
 use prefixd_proto::inferencecache::{Ack, LookupRouteResponse};
 use prost::Message;
@@ -57,6 +58,7 @@ pub struct FakeNode {
     pub address: String,
     behavior: Mutex<Behavior>,
     calls: AtomicUsize,
+    dry_runs: AtomicUsize,
     gateway: Mutex<FakeGateway>,
 }
 
@@ -68,6 +70,7 @@ impl FakeNode {
             address,
             behavior: Mutex::new(behavior),
             calls: AtomicUsize::new(0),
+            dry_runs: AtomicUsize::new(0),
             gateway: Mutex::default(),
         });
         let server = Arc::clone(&node);
@@ -86,6 +89,16 @@ impl FakeNode {
     /// Number of calls that the node has received.
     pub fn calls(&self) -> usize {
         self.calls.load(Ordering::SeqCst)
+    }
+
+    /// Number of those calls that weren't dry runs.
+    pub fn counted_calls(&self) -> usize {
+        self.calls() - self.dry_runs.load(Ordering::SeqCst)
+    }
+
+    /// Sets whether the node asks for the next call of Choose.
+    pub fn set_preferred(&self, is_preferred: bool) {
+        self.gateway.lock().unwrap().is_preferred = is_preferred;
     }
 
     /// Returns the choices and the progress that the node has received.
@@ -109,6 +122,7 @@ impl FakeNode {
         while let Some(call) = connection.accept().await {
             let (request, respond) = call?;
             self.calls.fetch_add(1, Ordering::SeqCst);
+            self.dry_runs.fetch_add(request.headers().contains_key(DRY_RUN_HEADER).into(), Ordering::SeqCst);
             let behavior = *self.behavior.lock().unwrap();
             if matches!(behavior, Behavior::Closing) {
                 connection.graceful_shutdown();

@@ -26,6 +26,7 @@ macro_rules! cases {
             cases!($(#[$attribute])* choose::a_retry_names_another_engine, $languages);
             cases!($(#[$attribute])* choose::a_stored_response_stays_with_its_engine, $languages);
             cases!($(#[$attribute])* choose::an_outage_delays_few_requests, $languages);
+            cases!($(#[$attribute])* choose::choices_follow_the_node_that_asks_for_them, $languages);
             cases!($(#[$attribute])* choose::engines_that_the_nodes_rule_out_get_no_request, $languages);
             cases!($(#[$attribute])* choose::overlapping_attempts_have_the_same_request_id, $languages);
             cases!($(#[$attribute])* choose::progress_reaches_the_node_that_answered, $languages);
@@ -36,6 +37,7 @@ macro_rules! cases {
             cases!($(#[$attribute])* events::a_copy_is_exact_after_a_wipe, $languages);
             cases!($(#[$attribute])* events::a_wipe_before_the_first_event_is_a_gap, $languages);
             cases!($(#[$attribute])* events::events_arrive_once_and_in_order_while_nodes_fail, $languages);
+            cases!($(#[$attribute])* failover::a_lookup_on_several_nodes_counts_once, $languages);
             cases!($(#[$attribute])* failover::a_silent_node_stalls_a_producer_once, $languages);
             cases!($(#[$attribute])* failover::calls_survive_goaway, $languages);
             cases!($(#[$attribute])* failover::calls_survive_the_death_of_a_node_behind_a_proxy, $languages);

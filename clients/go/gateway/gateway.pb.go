@@ -235,9 +235,12 @@ type ChooseResponse struct {
 	EnginesVersion uint64 `protobuf:"fixed64,6,opt,name=engines_version,json=enginesVersion,proto3" json:"engines_version,omitempty"`
 	// Those engines, regardless of excluded_engines and allowed_engines, if engines_version differs from
 	// known_engines_version. A gateway chooses among them while no node answers.
-	Engines       []*Engine `protobuf:"bytes,7,rep,name=engines,proto3" json:"engines,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Engines []*Engine `protobuf:"bytes,7,rep,name=engines,proto3" json:"engines,omitempty"`
+	// True if the next call for this model should go to the same node. That node chooses for all gateways, so it answers
+	// with the least work. Any other node answers too.
+	PreferThisNode bool `protobuf:"varint,8,opt,name=prefer_this_node,json=preferThisNode,proto3" json:"prefer_this_node,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ChooseResponse) Reset() {
@@ -317,6 +320,13 @@ func (x *ChooseResponse) GetEngines() []*Engine {
 		return x.Engines
 	}
 	return nil
+}
+
+func (x *ChooseResponse) GetPreferThisNode() bool {
+	if x != nil {
+		return x.PreferThisNode
+	}
+	return false
 }
 
 type Engine struct {
@@ -560,7 +570,7 @@ const file_prefixd_gateway_v1_gateway_proto_rawDesc = "" +
 	"\x0fallowed_engines\x18\t \x03(\tR\x0eallowedEngines\x12\x12\n" +
 	"\x04pool\x18\n" +
 	" \x01(\tR\x04pool\x122\n" +
-	"\x15known_engines_version\x18\v \x01(\x06R\x13knownEnginesVersion\"\xa0\x02\n" +
+	"\x15known_engines_version\x18\v \x01(\x06R\x13knownEnginesVersion\"\xca\x02\n" +
 	"\x0eChooseResponse\x122\n" +
 	"\x06engine\x18\x01 \x01(\v2\x1a.prefixd.gateway.v1.EngineR\x06engine\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12#\n" +
@@ -568,7 +578,8 @@ const file_prefixd_gateway_v1_gateway_proto_rawDesc = "" +
 	"\rcached_tokens\x18\x04 \x01(\rR\fcachedTokens\x12\x19\n" +
 	"\bis_exact\x18\x05 \x01(\bR\aisExact\x12'\n" +
 	"\x0fengines_version\x18\x06 \x01(\x06R\x0eenginesVersion\x124\n" +
-	"\aengines\x18\a \x03(\v2\x1a.prefixd.gateway.v1.EngineR\aengines\"\xb8\x01\n" +
+	"\aengines\x18\a \x03(\v2\x1a.prefixd.gateway.v1.EngineR\aengines\x12(\n" +
+	"\x10prefer_this_node\x18\b \x01(\bR\x0epreferThisNode\"\xb8\x01\n" +
 	"\x06Engine\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\tR\treplicaId\x12\x10\n" +

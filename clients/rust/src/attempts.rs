@@ -44,9 +44,15 @@ struct Answer {
 }
 
 impl<'a> Attempts<'a> {
-    pub(crate) fn new(health: &'a NodeHealth, now: Instant, deadline: Instant, max_count: u32) -> Self {
+    pub(crate) fn new(
+        health: &'a NodeHealth,
+        preferred: Option<usize>,
+        now: Instant,
+        deadline: Instant,
+        max_count: u32,
+    ) -> Self {
         let nodes_version = health.version();
-        let mut queue = health.order();
+        let mut queue = health.order(preferred);
         let probe = health.take_probe(now);
         if let Some(probe) = probe {
             queue.retain(|node| *node != probe);
@@ -72,6 +78,11 @@ impl<'a> Attempts<'a> {
     /// Number of attempts so far.
     pub(crate) fn count(&self) -> u32 {
         self.count
+    }
+
+    /// Returns true if the latest attempt follows one that is still running, or that has been answered.
+    pub(crate) fn is_repeat(&self) -> bool {
+        self.running.len() > 1 || self.best.is_some()
     }
 
     /// Returns true if the call must end, with its best answer or with an error.
@@ -178,7 +189,7 @@ impl<'a> Attempts<'a> {
         let best = self.best.map(|best| best.node);
         if nodes_version != self.nodes_version || (self.queue.is_empty() && best.is_none()) {
             self.nodes_version = nodes_version;
-            self.queue = self.health.order();
+            self.queue = self.health.order(None);
             self.queue.retain(|node| !self.running.contains_key(node) && Some(*node) != best);
         }
         if best.is_some() {
@@ -204,7 +215,7 @@ mod tests {
     fn a_short_deadline_leaves_time_for_each_node() {
         let health = NodeHealth::new(CallKind::Read, 3, 0);
         let start = Instant::now();
-        let mut attempts = Attempts::new(&health, start, start + ms(30), 100);
+        let mut attempts = Attempts::new(&health, None, start, start + ms(30), 100);
         for (node, at) in [(0, 0), (1, 10), (2, 20)] {
             assert_eq!(attempts.wake_at(), start + ms(at));
             assert_eq!(attempts.next_node(start + ms(at)), Some(node));
@@ -218,7 +229,7 @@ mod tests {
         let now = start + ms(1_000);
         health.avoid(1, start, None);
         health.avoid(1, now, None);
-        let mut attempts = Attempts::new(&health, now, now + ms(2_000), 100);
+        let mut attempts = Attempts::new(&health, None, now, now + ms(2_000), 100);
         assert_eq!(attempts.next_node(now), Some(0));
         assert!(attempts.answered(0, ms(5_000), now));
         assert_eq!(attempts.next_node(now), None);

@@ -71,9 +71,13 @@ impl Client {
         &self,
         request: pb::LookupRouteRequest,
     ) -> Result<ClientResponse<pb::LookupRouteResponse>, Error> {
-        self.call(CallKind::Read, |node, timeout| {
+        self.call_preferring(CallKind::Read, None, |node, timeout, is_repeat| {
             let mut stub = node.stub.clone();
-            let request = self.request_with_timeout(request.clone(), timeout);
+            let mut request = self.request_with_timeout(request.clone(), timeout);
+            // The nodes would count each attempt as a request.
+            if is_repeat {
+                mark_as_dry_run(&mut request);
+            }
             async move { stub.lookup_route(request).await }
         })
         .await
@@ -135,11 +139,26 @@ impl Client {
         F: Fn(&Node, Duration) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
+        self.call_preferring(kind, None, |node, timeout, _| attempt_on(node, timeout)).await
+    }
+
+    /// Like [`Client::call`], but begins with the node `preferred` if that is healthy. `attempt_on` also gets
+    /// [`Attempts::is_repeat`].
+    async fn call_preferring<T, F, Fut>(
+        &self,
+        kind: CallKind,
+        preferred: Option<usize>,
+        attempt_on: F,
+    ) -> Result<ClientResponse<T>, Error>
+    where
+        F: Fn(&Node, Duration, bool) -> Fut,
+        Fut: Future<Output = Result<Response<T>, Status>>,
+    {
         let config = &self.inner.config;
         let timeout = if kind == CallKind::Read { config.read_deadline } else { config.write_deadline };
         let started = Instant::now();
         let deadline = started + timeout;
-        let mut attempts = Attempts::new(self.inner.health(kind), started, deadline, config.attempts_max);
+        let mut attempts = Attempts::new(self.inner.health(kind), preferred, started, deadline, config.attempts_max);
         let mut running = FuturesUnordered::new();
         let mut called: BTreeMap<usize, Arc<Node>> = BTreeMap::new();
         let mut best: Option<(usize, Response<T>)> = None;
@@ -156,7 +175,8 @@ impl Client {
                     attempts.failed(id, Instant::now(), Duration::ZERO);
                     continue;
                 };
-                let attempt = attempt_on(&node, deadline.saturating_duration_since(Instant::now()));
+                let attempt =
+                    attempt_on(&node, deadline.saturating_duration_since(Instant::now()), attempts.is_repeat());
                 called.insert(id, node);
                 running.push(async move { (id, attempt.await) });
             }
@@ -237,7 +257,7 @@ impl Client {
             request.metadata_mut().insert("authorization", authorization.clone());
         }
         if self.inner.config.is_dry_run {
-            request.metadata_mut().insert(DRY_RUN_HEADER, AsciiMetadataValue::from_static("true"));
+            mark_as_dry_run(&mut request);
         }
         if let Some(add_metadata) = self.inner.config.add_metadata {
             add_metadata(request.metadata_mut());
@@ -251,6 +271,10 @@ impl<T> ClientResponse<T> {
         let (headers, message, _) = response.into_parts();
         Self { message, endpoint: Arc::clone(&node.endpoint), node: Arc::clone(&node.description), attempts, headers }
     }
+}
+
+fn mark_as_dry_run<T>(request: &mut Request<T>) {
+    request.metadata_mut().insert(DRY_RUN_HEADER, AsciiMetadataValue::from_static("true"));
 }
 
 /// Returns the staleness of an answer; zero if the node doesn't send it.

@@ -63,6 +63,8 @@ struct KnownEngines {
     used_at: Instant,
     /// Time of the last answer that had this list or its version.
     listed_at: Instant,
+    /// Id of the node that has asked for the next call.
+    preferred_node: Option<usize>,
 }
 
 impl Fallback {
@@ -95,8 +97,27 @@ impl Fallback {
             state.models.remove(&oldest);
         }
         let engines = std::mem::take(&mut response.engines);
-        let known = KnownEngines { version: response.engines_version, engines, chooser, used_at: now, listed_at: now };
+        let known = KnownEngines {
+            version: response.engines_version,
+            engines,
+            chooser,
+            used_at: now,
+            listed_at: now,
+            preferred_node: None,
+        };
         state.models.insert(key.clone(), known);
+    }
+
+    /// Returns the id of the node that has asked for the next call for a model.
+    pub(crate) fn preferred_node(&self, key: &ModelKey) -> Option<usize> {
+        self.lock().models.get(key)?.preferred_node
+    }
+
+    /// Sets [`Fallback::preferred_node`], if the model's engines are known.
+    pub(crate) fn set_preferred_node(&self, key: &ModelKey, node: Option<usize>) {
+        if let Some(known) = self.lock().models.get_mut(key) {
+            known.preferred_node = node;
+        }
     }
 
     /// Records a failed call. Returns true for the first error with this code.

@@ -118,8 +118,9 @@ impl NodeHealth {
         self.lock().version
     }
 
-    /// Returns the nodes in the order of a call: healthy nodes, stale nodes by freshness, failed nodes.
-    pub(crate) fn order(&self) -> Vec<usize> {
+    /// Returns the nodes in the order of a call: healthy nodes, stale nodes by freshness, failed nodes. The
+    /// healthy nodes begin with `preferred`, which doesn't use up a turn.
+    pub(crate) fn order(&self, preferred: Option<usize>) -> Vec<usize> {
         let mut state = self.lock();
         let mut order: Vec<usize> =
             state.nodes.range(state.turn..).chain(state.nodes.range(..state.turn)).map(|(id, _)| *id).collect();
@@ -127,6 +128,10 @@ impl NodeHealth {
             let node = state.node(id);
             (node.is_avoided(), Reverse(node.current_at), node.failed_at)
         });
+        if let Some(at) = order.iter().position(|id| Some(*id) == preferred && !state.node(*id).is_avoided()) {
+            order[..=at].rotate_right(1);
+            return order;
+        }
         // Writes stay on one node, and other calls take turns.
         state.turn = if self.kind == CallKind::Write { order[0] } else { order[0] + 1 };
         order
@@ -194,9 +199,9 @@ mod tests {
     #[test]
     fn healthy_nodes_take_turns_except_for_writes() {
         let reads = NodeHealth::new(CallKind::Read, 3, 1);
-        assert_eq!([reads.order(), reads.order(), reads.order()], [[1, 2, 0], [2, 0, 1], [0, 1, 2]]);
+        assert_eq!([reads.order(None), reads.order(None), reads.order(None)], [[1, 2, 0], [2, 0, 1], [0, 1, 2]]);
         let writes = NodeHealth::new(CallKind::Write, 3, 1);
-        assert_eq!([writes.order(), writes.order()], [[1, 2, 0], [1, 2, 0]]);
+        assert_eq!([writes.order(None), writes.order(None)], [[1, 2, 0], [1, 2, 0]]);
     }
 
     #[test]
@@ -206,9 +211,9 @@ mod tests {
         health.avoid(0, now, None);
         health.avoid(1, now, Some(Duration::from_secs(9)));
         health.avoid(2, now, Some(Duration::from_secs(5)));
-        assert_eq!(health.order(), [3, 2, 1, 0]);
+        assert_eq!(health.order(None), [3, 2, 1, 0]);
         health.restore(0);
-        assert_eq!(health.order(), [0, 3, 2, 1]);
+        assert_eq!(health.order(None), [0, 3, 2, 1]);
     }
 
     #[test]

@@ -109,6 +109,8 @@ impl ChooseApi {
         if response.engines_version != request.known_engines_version {
             response.engines = replicas.iter().map(|replica| engine(replica, rank_headers(replica))).collect();
         }
+        response.prefer_this_node =
+            route.as_ref().is_ok_and(|route| route.assigned.is_own_choice) && self.can_tokenize_more(tenant);
         let has_prompt = route.as_ref().is_ok_and(|route| route.summary.has_prompt);
         let is_repeat = route.as_ref().is_ok_and(|route| route.assigned.is_repeat);
         if let Ok(route) = route
@@ -133,6 +135,11 @@ impl ChooseApi {
                 }
             });
         }
+    }
+
+    /// False if the tokenizers are so busy that other nodes should take a part of the calls.
+    fn can_tokenize_more(&self, tenant: &str) -> bool {
+        self.router.tokenizer().workers().admit(tenant).is_some()
     }
 
     /// The body of a request, with the model and the salt that replace its own. Of two equal keys in JSON, the last

@@ -278,8 +278,16 @@ impl Identifier {
         self.placements.longest(scheme.scope, digests, min_bytes, now_us)
     }
 
-    /// Records that a replica gets a prompt. Returns the placements, for [`Identifier::withdraw`].
-    pub(crate) fn record(&self, scheme: &BlockScheme, prompt: &Prompt, replica: &Replica, now_us: u64) -> Placed {
+    /// Records that a replica gets a prompt. `is_indexed` is true if the index will show the prompt there. Returns the
+    /// placements, for [`Identifier::withdraw`].
+    pub(crate) fn record(
+        &self,
+        scheme: &BlockScheme,
+        prompt: &Prompt,
+        replica: &Replica,
+        is_indexed: bool,
+        now_us: u64,
+    ) -> Placed {
         let scope = scheme.scope;
         let key = (Arc::clone(&scheme.tenant), Arc::clone(&replica.key));
         let mut placed = Placed { replica: Arc::clone(&replica.key), keys: Vec::new() };
@@ -290,7 +298,13 @@ impl Identifier {
             self.placements.record(scope, digests, &mut placed, now_us);
             self.recent.record(&key, (Arc::clone(&scheme.adapter), (scope, digests.end.digest)));
         }
-        self.outbox.publish("", || Kind::Placements(placed.message()));
+        let message = || Kind::Placements(placed.message());
+        // Without the index, only the placements lead the next turn to the replica, and that turn may follow at once.
+        if is_indexed {
+            self.outbox.publish_deferred("", message);
+        } else {
+            self.outbox.publish("", message);
+        }
         placed
     }
 

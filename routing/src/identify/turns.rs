@@ -205,7 +205,7 @@ impl Turns {
         };
         let key = last_key(scope, &sequence.digests);
         if turn.is_continuable {
-            self.outbox.publish("", || Kind::Turn(turn.message(key, previous.as_ref(), tail)));
+            self.outbox.publish_deferred("", || Kind::Turn(turn.message(key, previous.as_ref(), tail)));
         }
         self.turns.insert(key, Arc::new(turn));
         unchanged_blocks.map(|blocks| block_tokens.saturating_mul(blocks as u32))

@@ -62,6 +62,8 @@ pub(crate) struct Assigned {
     id: RequestId,
     /// True if the request repeats an earlier call of its gateway, and shares that call's entry in the ledger.
     pub(crate) is_repeat: bool,
+    /// True if this node has chosen as the model's owner.
+    pub(crate) is_own_choice: bool,
 }
 
 impl Assigned {
@@ -88,7 +90,7 @@ impl Assigned {
 
     pub(crate) fn update(&self, progress: &Progress) {
         self.tenant.update(self.id, progress);
-        self.state.outbox.publish(&self.tenant.name, || Kind::Progress(wire::progress(self.id, progress)));
+        self.state.outbox.publish_deferred(&self.tenant.name, || Kind::Progress(wire::progress(self.id, progress)));
     }
 }
 
@@ -163,6 +165,7 @@ impl Live {
         let Some(owner) = self.peers.owner(&tenant.name, model).filter(|_| needs_owner) else {
             return here(Chooser::Own);
         };
+        self.state.outbox.record_shared_choice();
         let positions = (candidates.len() > SHORTLIST).then(|| tenant.shortlist(request, candidates, SHORTLIST));
         let told: Cow<'_, [Candidate]> = match &positions {
             Some(positions) => positions.iter().map(|at| candidates[*at].clone()).collect(),
@@ -211,7 +214,7 @@ impl Live {
             }
             let gateway_id = gateway_id.map_or(0, NonZeroU64::get);
             let message = || Kind::Assigned(Assignment { gateway_id, ..wire::assignment(&assignment) });
-            self.state.outbox.publish(&tenant.name, message);
+            self.state.outbox.publish_deferred(&tenant.name, message);
             tenant.assign(assignment);
             self.metrics.choices(chooser).inc();
         }
@@ -220,6 +223,7 @@ impl Live {
             tenant: Arc::clone(tenant),
             id: repeats.unwrap_or(request.id),
             is_repeat: repeats.is_some(),
+            is_own_choice: matches!(chooser, Chooser::Own),
         };
         Some(Chosen { choice, estimates, assigned })
     }

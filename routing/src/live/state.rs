@@ -186,6 +186,7 @@ impl LiveState {
 
     /// Answers a request for a choice. A node that lacks the state of its peers declines.
     pub(super) fn answer(&self, request: &[u8], is_synced: bool) -> Bytes {
+        self.outbox.record_shared_choice();
         let Choose { tenant, request, candidates, gateway_id } = Choose::decode(request).unwrap_or_default();
         let request = request.and_then(wire::read_request).unwrap_or_default();
         let candidates: Vec<_> = candidates.into_iter().map(wire::read_candidate).collect();

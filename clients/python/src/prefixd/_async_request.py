@@ -146,7 +146,7 @@ class AsyncChosenRequest:
         call.known_engines_version = known.version
         self.error = None
         try:
-            response, node = await self._call_nodes()
+            response, node = await self._call_nodes(known.preferred_node)
         except PrefixdError as error:
             # The traceback would keep this request, and so its body, in a reference cycle.
             self.error = error.with_traceback(None)
@@ -154,19 +154,19 @@ class AsyncChosenRequest:
                 self._choices.logged_at = time.monotonic()
                 _LOG.warning("Choose failed, so requests go to the last known engines: %s", error)
             return pb.ChooseResponse(reason="fallback")
-        self._choices.learn(call, response, known)
+        self._choices.learn(call, response, node, known)
         if response.HasField("engine"):
             self._ticket = Ticket(node, call.tenant_id, call.request_id)
             self._progress.open(self._ticket, self)
         return response
 
-    async def _call_nodes(self) -> tuple[pb.ChooseResponse, Target]:
+    async def _call_nodes(self, preferred: Target | None) -> tuple[pb.ChooseResponse, Target]:
         if len(self._call.body) > _MAX_BODY_BYTES:
             raise RefusedError(f"the body exceeds {_MAX_BODY_BYTES} bytes")
         timeout_s = self._cluster.config.lookup_timeout
         self._choices.check_outage(timeout_s)
         try:
-            answer = await self._cluster.call_any_node(_messages.CHOOSE, self._call, timeout_s)
+            answer = await self._cluster.call_any_node(_messages.CHOOSE, self._call, timeout_s, preferred)
         except PrefixdError as error:
             self._choices.record_call(error)
             raise

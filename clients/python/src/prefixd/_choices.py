@@ -14,6 +14,7 @@ import xxhash
 
 from prefixd import _messages
 from prefixd._chooser import EngineChooser, InFlightRequest
+from prefixd._nodes import Target
 from prefixd._proto import gateway_pb2 as pb
 from prefixd.errors import PrefixdError, UnavailableError
 from prefixd.results import CacheTier, Engine, ReplicaScore, Route
@@ -43,6 +44,8 @@ class _Model:
     """`engines_version` of the list; 0 if the list doesn't come from `Choose`."""
     listed_at: float = -math.inf
     """Time of the last answer that had this list or its version."""
+    preferred_node: Target | None = None
+    """The node that has asked for the next call."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,15 +98,18 @@ class Choices:
         with self._lock:
             self._outage = (time.monotonic() + _OUTAGE_PAUSE_S, str(error)) if isinstance(error, UnavailableError) else None
 
-    def learn(self, call: pb.ChooseRequest, response: pb.ChooseResponse, known: _Model) -> None:
+    def learn(self, call: pb.ChooseRequest, response: pb.ChooseResponse, node: Target, known: _Model) -> None:
         """Keeps, confirms or forgets the engines of a model. `known` has the version that the call has sent."""
         now = time.monotonic()
+        preferred = node if response.prefer_this_node else None
         if response.engines:
             key = (call.tenant_id, call.pool, _model_name(call, _parse(call.body)))
+            engines = [_messages.engine(engine) for engine in response.engines]
             with self._lock:
-                self._store(key, _Model([_messages.engine(engine) for engine in response.engines], response.engines_version, now))
+                self._store(key, _Model(engines, response.engines_version, now, preferred))
         elif response.engines_version != 0:
             known.listed_at = now
+            known.preferred_node = preferred
         elif response.reason in ("unknown_model", "no_engine"):
             key = (call.tenant_id, call.pool, _model_name(call, _parse(call.body)))
             with self._lock:

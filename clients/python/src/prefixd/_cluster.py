@@ -88,10 +88,12 @@ class Node(_Connection):
             with _untraced():
                 self._probe = check.future(b"", timeout=_RECONNECT_S, wait_for_ready=True)
 
-    def start(self, method: Method[Response], request: Message, timeout: float, on_outcome: Callable[[Any], None]) -> Any:
+    def start(
+        self, method: Method[Response], request: Message, timeout: float, on_outcome: Callable[[Any], None], *, is_repeat: bool = False
+    ) -> Any:
         """Starts a call. Passes it to `on_outcome` when it has ended, or when the node has accepted its stream."""
         stub = self._stub(method)
-        metadata = self._config.metadata(method.kind)
+        metadata = self._config.metadata(method.kind, is_dry_run=is_repeat and method.repeats_are_dry_runs)
         if not method.streams_responses:
             call = stub.future(request, timeout=timeout, metadata=metadata)
             call.add_done_callback(on_outcome)
@@ -116,10 +118,10 @@ class AsyncNode(_Connection):
 
     _grpc = grpc.aio
 
-    def start(self, method: Method[Response], request: Message, timeout: float) -> Any:
+    def start(self, method: Method[Response], request: Message, timeout: float, *, is_repeat: bool = False) -> Any:
         """Starts a call. The timeout doesn't apply to streams."""
         stub = self._stub(method)
-        metadata = self._config.metadata(method.kind)
+        metadata = self._config.metadata(method.kind, is_dry_run=is_repeat and method.repeats_are_dry_runs)
         if not method.streams_responses:
             return stub(request, timeout=timeout, metadata=metadata)
         with _untraced():
@@ -187,9 +189,11 @@ class Cluster:
         call, headers, target = self._best_call(method, request, timeout)
         return call.result(), headers, str(target)
 
-    def call_any_node(self, method: Method[Response], request: Message, timeout: float) -> tuple[Response, Target]:
+    def call_any_node(
+        self, method: Method[Response], request: Message, timeout: float, preferred: Target | None
+    ) -> tuple[Response, Target]:
         """Returns the best answer of the nodes, and its node for `start_call`."""
-        call, _, target = self._best_call(method, request, timeout)
+        call, _, target = self._best_call(method, request, timeout, preferred)
         return call.result(), target
 
     def start_call(self, target: Target, method: Method[Response], request: Message, timeout: float) -> Any:
@@ -207,10 +211,12 @@ class Cluster:
         call, _, target = self._best_call(method, request, timeout)
         return Stream(call, str(target))
 
-    def _best_call(self, method: Method[Response], request: Message, timeout: float | None) -> tuple[Any, dict[str, str], Target]:
+    def _best_call(
+        self, method: Method[Response], request: Message, timeout: float | None, preferred: Target | None = None
+    ) -> tuple[Any, dict[str, str], Target]:
         """Makes the attempts of a call. Returns the gRPC call with the best answer, and cancels the others."""
         self._close_unused()
-        attempts = self.config.attempts(method.kind, timeout)
+        attempts = self.config.attempts(method.kind, timeout, preferred)
         held: dict[Target, Node] = {}
         # Before Python 3.13, `SimpleQueue.get` waits for ever if its thread is delayed beyond the timeout.
         outcomes: queue.Queue[Any] = queue.Queue()
@@ -225,7 +231,8 @@ class Cluster:
                         held[target] = self._connections.hold(target)
                     if method.kind is Kind.WRITE:
                         _cancel_all(calls)
-                    calls[held[target].start(method, request, attempts.deadline - now, outcomes.put)] = target
+                    call = held[target].start(method, request, attempts.deadline - now, outcomes.put, is_repeat=attempts.is_repeat())
+                    calls[call] = target
                 try:
                     call = outcomes.get(timeout=attempts.wait_s(time.monotonic()))
                 except queue.Empty:
@@ -274,9 +281,11 @@ class AsyncCluster:
         call, headers, target = await self._best_call(method, request, timeout)
         return await call, headers, str(target)
 
-    async def call_any_node(self, method: Method[Response], request: Message, timeout: float) -> tuple[Response, Target]:
+    async def call_any_node(
+        self, method: Method[Response], request: Message, timeout: float, preferred: Target | None
+    ) -> tuple[Response, Target]:
         """Returns the best answer of the nodes, and its node for `start_call`."""
-        call, _, target = await self._best_call(method, request, timeout)
+        call, _, target = await self._best_call(method, request, timeout, preferred)
         return await call, target
 
     def start_call(self, target: Target, method: Method[Response], request: Message, timeout: float) -> Any:
@@ -294,10 +303,12 @@ class AsyncCluster:
         call, _, target = await self._best_call(method, request, timeout)
         return AsyncStream(call, str(target))
 
-    async def _best_call(self, method: Method[Response], request: Message, timeout: float | None) -> tuple[Any, dict[str, str], Target]:
+    async def _best_call(
+        self, method: Method[Response], request: Message, timeout: float | None, preferred: Target | None = None
+    ) -> tuple[Any, dict[str, str], Target]:
         """Makes the attempts of a call. Returns the gRPC call with the best answer, and cancels the others."""
         await self._close_unused()
-        attempts = self.config.attempts(method.kind, timeout)
+        attempts = self.config.attempts(method.kind, timeout, preferred)
         held: dict[Target, AsyncNode] = {}
         # The node of each call that wasn't cancelled.
         calls: dict[Any, Target] = {}
@@ -313,7 +324,7 @@ class AsyncCluster:
                     if method.kind is Kind.WRITE:
                         _cancel_all(waiting)
                         _cancel_all(calls)
-                    call = held[target].start(method, request, attempts.deadline - now)
+                    call = held[target].start(method, request, attempts.deadline - now, is_repeat=attempts.is_repeat())
                     calls[call] = target
                     waiting[asyncio.create_task(call.initial_metadata() if method.streams_responses else call.code())] = call
                 task = await _first_done(waiting, attempts.wait_s(time.monotonic()))

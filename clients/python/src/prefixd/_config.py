@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 import grpc
 
 from prefixd._health import Kind
-from prefixd._nodes import Nodes
+from prefixd._nodes import Nodes, Target
 from prefixd._retry import Attempts
 from prefixd.errors import RefusedError
 
@@ -49,18 +49,20 @@ class Config:
     def __post_init__(self) -> None:
         object.__setattr__(self, "nodes", Nodes(self.servers))
 
-    def metadata(self, kind: Kind) -> tuple[tuple[str, str], ...]:
+    def metadata(self, kind: Kind, *, is_dry_run: bool = False) -> tuple[tuple[str, str], ...]:
         """Returns the request headers."""
         headers = bearer(self.token)
+        if is_dry_run:
+            headers["x-prefixd-dry-run"] = "true"
         if kind is Kind.WRITE:
             # The next write may go to another node, and must not be applied first.
             headers["x-prefixd-ack"] = "commit"
         return tuple(headers.items())
 
-    def attempts(self, kind: Kind, timeout: float | None = None) -> Attempts:
+    def attempts(self, kind: Kind, timeout: float | None = None, preferred: Target | None = None) -> Attempts:
         """Returns the attempts of a new call."""
         default = self.timeout if kind is Kind.READ else self.write_timeout
-        return Attempts(self.nodes.health[kind], kind, time.monotonic(), default if timeout is None else timeout)
+        return Attempts(self.nodes.health[kind], kind, time.monotonic(), default if timeout is None else timeout, preferred)
 
 
 def bearer(token: Token | None) -> dict[str, str]:

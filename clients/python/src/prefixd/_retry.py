@@ -19,7 +19,7 @@ _RETRYABLE = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED, g
 class Attempts:
     """Attempts of one call. The caller starts those that `next` names, and reports their outcomes, until `ends_at`."""
 
-    def __init__(self, health: NodeHealth[Target], kind: Kind, now: float, timeout_s: float) -> None:
+    def __init__(self, health: NodeHealth[Target], kind: Kind, now: float, timeout_s: float, preferred: Target | None = None) -> None:
         self._health = health
         self._kind = kind
         self._started = now
@@ -30,7 +30,7 @@ class Attempts:
         self._next_at = now
         self._version = health.version
         # Nodes that this round hasn't called yet.
-        self._queue = health.order()
+        self._queue = health.order(preferred)
         self._probe = health.take_probe(now)
         if self._probe is not None:
             self._queue.remove(self._probe)
@@ -44,6 +44,10 @@ class Attempts:
         # Last failure other than a timeout.
         self._failure: tuple[Target, grpc.RpcError] | None = None
         self._timed_out: Target | None = None
+
+    def is_repeat(self) -> bool:
+        """Returns true if the latest attempt follows one that is still running, or that has been answered."""
+        return len(self._running) > 1 or self._best is not None
 
     def wait_s(self, now: float) -> float:
         """Returns the time for which the caller waits for an outcome before it calls `next` again."""

@@ -108,17 +108,20 @@ impl Client {
             return Err(Error::Refused { endpoint: "the client".into(), status });
         }
         let request_id = rand::random_range(1..=u64::MAX);
-        let attempt = |node: &super::Node, timeout| {
+        let attempt = |node: &super::Node, timeout, _| {
             let mut message = request.clone();
             message.request_id = request_id;
             message.known_engines_version = self.fallback.engines_version(model, Instant::now());
             message.excluded_engines.extend_from_slice(failed);
             let message = self.request_with_timeout(message, timeout);
             let (mut stub, progress) = (node.gateway_stub.clone(), Arc::clone(&node.progress));
-            async move { Ok(stub.choose(message).await?.map(|response| (response, stub, progress))) }
+            let id = node.id;
+            async move { Ok(stub.choose(message).await?.map(|response| (response, id, stub, progress))) }
         };
-        let (mut response, stub, progress) = self.call(CallKind::Read, attempt).await?.message;
+        let answer = self.call_preferring(CallKind::Read, self.fallback.preferred_node(model), attempt).await?;
+        let (mut response, node_id, stub, progress) = answer.message;
         self.fallback.record_answer(model, &mut response, Instant::now());
+        self.fallback.set_preferred_node(model, response.prefer_this_node.then_some(node_id));
         if response.engine.is_none() {
             return Ok(Choice { response, ..Default::default() });
         }

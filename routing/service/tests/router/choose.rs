@@ -106,6 +106,7 @@ async fn the_first_call_gets_an_exact_answer_and_the_nodes_tokenizer_serves_all_
         let response = fleet.choose(request.clone()).await;
         let found = (replica(&response), &*response.reason, response.prompt_tokens, response.cached_tokens);
         assert_eq!((found, response.is_exact), (("a", "cached_prefix", 82, 80), true), "{request:?}");
+        assert!(response.prefer_this_node);
         assert_eq!(response.engine.unwrap().url, format!("http://{}", fleet.engines[0].local_addr().unwrap()));
         fleet.report(request.request_id, Event::Completed, "").await;
     }

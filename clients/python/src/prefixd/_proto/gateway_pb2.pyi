@@ -33,7 +33,7 @@ class ChooseRequest(_message.Message):
     def __init__(self, tenant_id: _Optional[str] = ..., request_id: _Optional[int] = ..., path: _Optional[str] = ..., body: _Optional[bytes] = ..., token_ids: _Optional[_Iterable[int]] = ..., model: _Optional[str] = ..., cache_salt: _Optional[str] = ..., excluded_engines: _Optional[_Iterable[str]] = ..., allowed_engines: _Optional[_Iterable[str]] = ..., pool: _Optional[str] = ..., known_engines_version: _Optional[int] = ...) -> None: ...
 
 class ChooseResponse(_message.Message):
-    __slots__ = ("engine", "reason", "prompt_tokens", "cached_tokens", "is_exact", "engines_version", "engines")
+    __slots__ = ("engine", "reason", "prompt_tokens", "cached_tokens", "is_exact", "engines_version", "engines", "prefer_this_node")
     ENGINE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
@@ -41,6 +41,7 @@ class ChooseResponse(_message.Message):
     IS_EXACT_FIELD_NUMBER: _ClassVar[int]
     ENGINES_VERSION_FIELD_NUMBER: _ClassVar[int]
     ENGINES_FIELD_NUMBER: _ClassVar[int]
+    PREFER_THIS_NODE_FIELD_NUMBER: _ClassVar[int]
     engine: Engine
     reason: str
     prompt_tokens: int
@@ -48,7 +49,8 @@ class ChooseResponse(_message.Message):
     is_exact: bool
     engines_version: int
     engines: _containers.RepeatedCompositeFieldContainer[Engine]
-    def __init__(self, engine: _Optional[_Union[Engine, _Mapping[str, object]]] = ..., reason: _Optional[str] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., is_exact: bool = ..., engines_version: _Optional[int] = ..., engines: _Optional[_Iterable[_Union[Engine, _Mapping[str, object]]]] = ...) -> None: ...
+    prefer_this_node: bool
+    def __init__(self, engine: _Optional[_Union[Engine, _Mapping[str, object]]] = ..., reason: _Optional[str] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., is_exact: bool = ..., engines_version: _Optional[int] = ..., engines: _Optional[_Iterable[_Union[Engine, _Mapping[str, object]]]] = ..., prefer_this_node: bool = ...) -> None: ...
 
 class Engine(_message.Message):
     __slots__ = ("replica_id", "url", "headers")

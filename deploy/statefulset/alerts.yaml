@@ -116,7 +116,7 @@ groups:
           runbook: deploy/statefulset/README.md#the-index-lacks-blocks
       # These findings end after four minutes, when the engines are assumed to be gone.
       - alert: PrefixdEnginesSilent
-        expr: max by (namespace, job) (prefixd_findings{code=~"engines_silent|all_engines_silent"}) > 0
+        expr: max by (namespace, job) (prefixd_findings{code=~"engines_silent|all_engines_silent|sidecars_missing"}) > 0
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -131,7 +131,7 @@ groups:
           code!~"node_not_ready|disk_problem|data_moved_aside|index_full",
           code!~"digest_mismatch|slow_disk|blocks_unplaced|blocks_missing",
           code!~"certificate_expiring|certificate_expired|file_rejected|settings_rejected",
-          code!~"blind_routing|pool_saturated|engines_silent|all_engines_silent",
+          code!~"blind_routing|pool_saturated|engines_silent|all_engines_silent|sidecars_missing",
           code!~"no_engines|no_ready_pods|all_engines_stopped"
           }) > 0
         for: 15m

@@ -157,6 +157,7 @@ pub fn heartbeat_message(id: ReplicaId, heartbeat: &Heartbeat) -> wire::Heartbea
             queried_tokens: counters.queried_tokens,
             found_tokens: counters.found_tokens,
             unreported_tokens: counters.unreported_tokens,
+            age_ms: None,
         }),
     }
 }

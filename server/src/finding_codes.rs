@@ -52,6 +52,9 @@ pub const ALL_ENGINES_SILENT: Code = Code::new("all_engines_silent", "All engine
 /// Some engines are silent, and others report.
 pub const ENGINES_SILENT: Code = Code::new("engines_silent", "Some engines are not reporting");
 
+/// Engines take requests although their sidecars have stopped.
+pub const SIDECARS_MISSING: Code = Code::new("sidecars_missing", "Engines run without their sidecars");
+
 /// An engine's registration contradicts that of another engine.
 pub const ENGINES_CONFLICT: Code = Code::new("engines_conflict", "Some engines have conflicting settings");
 

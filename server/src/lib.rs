@@ -4,6 +4,7 @@
 pub mod advice;
 pub mod auth;
 pub mod config;
+mod engine_counters;
 pub mod extension;
 pub mod finding_codes;
 pub mod grpc;

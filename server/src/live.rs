@@ -8,11 +8,13 @@
 //! An extension adds its own messages to the same streams. `live.proto` defines the messages, and a *frame* is one
 //! encoded message. In an upgrade, the old process (the *predecessor*) sends such a stream to its *successor*.
 
+use crate::engine_counters::{EngineCounters, Reading};
 use crate::health::HealthSampler;
 use crate::lookup_samples::{Evaluation, LookupSamples, Observations};
 use crate::recent_lookups::RecentLookups;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
+use parking_lot::Mutex;
 use prefixd_net::BoxError;
 use prefixd_net::links::{Frames, Links, Members, SharedState, Subscription, Transport, merge};
 use prefixd_net::outbox::Outbox;
@@ -42,6 +44,7 @@ pub(crate) struct IndexLiveState {
     outbox: Outbox,
     pub(crate) recent_lookups: Arc<RecentLookups>,
     pub(crate) samples: LookupSamples,
+    engine_counters: Mutex<EngineCounters>,
 }
 
 impl IndexLiveState {
@@ -52,6 +55,7 @@ impl IndexLiveState {
             outbox: Outbox::new(OUTBOX_BYTES),
             recent_lookups: Arc::new(lookups),
             samples: LookupSamples::default(),
+            engine_counters: Mutex::default(),
         })
     }
 
@@ -62,6 +66,7 @@ impl IndexLiveState {
             let recent_lookups = Arc::clone(&self.recent_lookups);
             // The panic hook logs a failure.
             _ = tokio::task::spawn_blocking(move || recent_lookups.expire(Instant::now())).await;
+            self.engine_counters.lock().expire(self.node.now_us());
             let Evaluation { findings, totals } = evaluate(self.samples.take(), &self.node);
             if !totals.is_empty() {
                 self.outbox.publish(|| encode(Kind::LookupTotals(LookupTotals { models: totals })));
@@ -103,15 +108,13 @@ impl IndexLiveState {
         {
             self.recent_lookups.subscribe(&summary.engine.registration, Instant::now());
         }
-        let previous = view.heartbeat(&id);
         if view.record_heartbeat(&id, heartbeat).is_err() {
             return false;
         }
-        if let Some(previous) = previous.filter(|previous| previous.at_us <= heartbeat.at_us)
-            && let (Some(before), Some(now)) = (previous.counters, heartbeat.counters)
-        {
-            self.samples.count_engine_tokens(&id.tenant, &id.model, now.since(before));
-        }
+        let age = request.counters.and_then(|counters| counters.age_ms).map(Duration::from_millis);
+        let reading = Reading { at_us: heartbeat.at_us, totals: heartbeat.counters, age };
+        let increase = self.engine_counters.lock().record(&id, reading);
+        self.samples.count_engine_tokens(&id.tenant, &id.model, increase);
         true
     }
 

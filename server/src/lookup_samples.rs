@@ -4,6 +4,7 @@
 //! A lookup has a *gap* if a match ends at a block that the index lacks, although the replica holds a later block. An
 //! engine extends only a prefix that it holds, so a gap is direct evidence of a lost entry.
 
+use crate::engine_counters::Increase;
 use parking_lot::Mutex;
 use prefixd_index::delta::CacheCounters;
 use prefixd_index::limits::MAX_ID_BYTES;
@@ -11,7 +12,7 @@ use prefixd_index::{Gate, LookupRequest, PromptDepths, ReplicaDepth};
 use prefixd_proto::finding::Finding;
 use prefixd_proto::live::ModelLookups;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -107,16 +108,40 @@ impl Sample {
 pub(crate) struct TokenCounts {
     /// The tokens that were looked up on this node.
     pub(crate) asked: u64,
-    /// The part of `asked` that a recommended engine has cached.
+    /// The part of `asked` that an engine has cached according to the index.
+    pub(crate) predicted: u64,
+    /// The part of `predicted` for which an engine was recommended.
     pub(crate) hinted: u64,
     /// The counts of all engines.
     pub(crate) engines: CacheCounters,
 }
 
-/// The counters of [`TokenCounts::asked`] and [`TokenCounts::hinted`].
+/// The tokens of one lookup or choice. See [`TokenCounts`].
+#[derive(Copy, Clone, Debug)]
+pub(crate) struct Prediction {
+    pub(crate) asked: u64,
+    pub(crate) predicted: u64,
+    hinted: u64,
+}
+
+impl Prediction {
+    /// `refused` is the longest match that a threshold kept from being a hint. A negative count is taken as 0, and no
+    /// match exceeds the prompt.
+    pub(crate) fn new(asked: i32, hinted: i32, refused: i32) -> Self {
+        let within_prompt = |tokens: i32| u64::try_from(tokens.min(asked)).unwrap_or(0);
+        Self {
+            asked: within_prompt(asked),
+            predicted: within_prompt(hinted.max(refused)),
+            hinted: within_prompt(hinted),
+        }
+    }
+}
+
+/// The counters of the lookups in [`TokenCounts`].
 #[derive(Default)]
 struct LookupTokens {
     asked: AtomicU64,
+    predicted: AtomicU64,
     hinted: AtomicU64,
 }
 
@@ -129,6 +154,8 @@ pub(crate) struct Observations {
     pub(crate) counts: HashMap<u64, TokenCounts>,
     /// The latest totals of the peers.
     pub(crate) peer_totals: Vec<ModelLookups>,
+    /// True if the engines' counts may lack tokens.
+    pub(crate) is_incomplete: bool,
 }
 
 /// The result of an evaluation, which a node shares with its peers.
@@ -147,6 +174,8 @@ pub(crate) struct LookupSamples {
     lookup_tokens: papaya::HashMap<u64, LookupTokens>,
     /// Increases of the engines' counters, by [`model_key`].
     engine_tokens: Mutex<HashMap<u64, CacheCounters>>,
+    /// True if one of these increases is incomplete.
+    is_incomplete: AtomicBool,
     /// The latest totals of each peer, and their time.
     peer_totals: Mutex<BTreeMap<u64, (Vec<ModelLookups>, Instant)>>,
     /// The latest finding with each code, and its time.
@@ -162,6 +191,7 @@ impl Default for LookupSamples {
             queue: Mutex::new(queue),
             lookup_tokens: papaya::HashMap::new(),
             engine_tokens: Mutex::default(),
+            is_incomplete: AtomicBool::new(false),
             peer_totals: Mutex::default(),
             findings: Mutex::default(),
         }
@@ -169,8 +199,8 @@ impl Default for LookupSamples {
 }
 
 impl LookupSamples {
-    /// Counts the tokens of a lookup, without a lock. A negative count is taken as 0.
-    pub(crate) fn count_lookup(&self, tenant: &str, model: &str, asked: i32, hinted: i32) {
+    /// Counts the tokens of a lookup, without a lock.
+    pub(crate) fn count_lookup(&self, tenant: &str, model: &str, prediction: Prediction) {
         let key = model_key(tenant, model);
         let models = self.lookup_tokens.pin();
         let counters = match models.get(&key) {
@@ -178,13 +208,15 @@ impl LookupSamples {
             None if models.len() < MAX_COUNTED_MODELS => models.get_or_insert_with(key, LookupTokens::default),
             None => return,
         };
-        counters.asked.fetch_add(u64::try_from(asked).unwrap_or(0), Relaxed);
-        counters.hinted.fetch_add(u64::try_from(hinted.min(asked)).unwrap_or(0), Relaxed);
+        counters.asked.fetch_add(prediction.asked, Relaxed);
+        counters.predicted.fetch_add(prediction.predicted, Relaxed);
+        counters.hinted.fetch_add(prediction.hinted, Relaxed);
     }
 
     /// Adds an increase of the counters of a registered engine.
-    pub(crate) fn count_engine_tokens(&self, tenant: &str, model: &str, increase: CacheCounters) {
-        self.engine_tokens.lock().entry(model_key(tenant, model)).or_default().add(increase);
+    pub(crate) fn count_engine_tokens(&self, tenant: &str, model: &str, increase: Increase) {
+        self.is_incomplete.fetch_or(increase.is_incomplete, Relaxed);
+        self.engine_tokens.lock().entry(model_key(tenant, model)).or_default().add(increase.tokens);
     }
 
     /// Claims the next sample. Returns false if none is due.
@@ -215,13 +247,14 @@ impl LookupSamples {
             }
             let counts = counts.entry(*key).or_default();
             counts.asked = asked;
+            counts.predicted = counters.predicted.swap(0, Relaxed);
             counts.hinted = counters.hinted.swap(0, Relaxed);
         }
 
         let mut peers = self.peer_totals.lock();
         peers.retain(|_, (_, added_at)| added_at.elapsed() < EVALUATION_TTL);
         let peer_totals = peers.values().flat_map(|(totals, _)| totals).copied().collect();
-        Observations { samples, counts, peer_totals }
+        Observations { samples, counts, peer_totals, is_incomplete: self.is_incomplete.swap(false, Relaxed) }
     }
 
     /// Replaces the totals of a peer.
@@ -274,13 +307,13 @@ mod tests {
     fn each_token_is_counted_once_and_idle_models_make_room() {
         let samples = LookupSamples::default();
         for tenant in 0..2 * MAX_COUNTED_MODELS {
-            samples.count_lookup(&tenant.to_string(), "m", 1, 0);
+            samples.count_lookup(&tenant.to_string(), "m", Prediction::new(1, 0, 0));
         }
         assert_eq!(samples.take().counts.len(), MAX_COUNTED_MODELS);
         assert!(samples.take().counts.is_empty());
-        samples.count_lookup("new", "m", 3, 0);
-        samples.count_lookup("new", "m", 4, 2);
+        samples.count_lookup("new", "m", Prediction::new(3, 0, 9));
+        samples.count_lookup("new", "m", Prediction::new(4, 2, 0));
         let counts = samples.take().counts[&model_key("new", "m")];
-        assert_eq!((counts.asked, counts.hinted), (7, 2));
+        assert_eq!((counts.asked, counts.predicted, counts.hinted), (7, 5, 2));
     }
 }

@@ -625,8 +625,10 @@ type CacheCounters struct {
 	FoundTokens uint64 `protobuf:"varint,2,opt,name=found_tokens,json=foundTokens,proto3" json:"found_tokens,omitempty"`
 	// The part of found_tokens from tiers whose blocks the producer may not report, such as a shared store.
 	UnreportedTokens uint64 `protobuf:"varint,3,opt,name=unreported_tokens,json=unreportedTokens,proto3" json:"unreported_tokens,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// Time since the totals began, if it is known. With it, nodes recognize a restart that no heartbeat has shown.
+	AgeMs         *uint64 `protobuf:"varint,4,opt,name=age_ms,json=ageMs,proto3,oneof" json:"age_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CacheCounters) Reset() {
@@ -676,6 +678,13 @@ func (x *CacheCounters) GetFoundTokens() uint64 {
 func (x *CacheCounters) GetUnreportedTokens() uint64 {
 	if x != nil {
 		return x.UnreportedTokens
+	}
+	return 0
+}
+
+func (x *CacheCounters) GetAgeMs() uint64 {
+	if x != nil && x.AgeMs != nil {
+		return *x.AgeMs
 	}
 	return 0
 }
@@ -1016,11 +1025,13 @@ const file_prefixd_engine_v1_engine_proto_rawDesc = "" +
 	"\n" +
 	"first_rank\x18\f \x01(\rR\tfirstRank\x12<\n" +
 	"\bcounters\x18\r \x01(\v2 .prefixd.engine.v1.CacheCountersR\bcounters\x122\n" +
-	"\x15ignores_resume_points\x18\x0e \x01(\bR\x13ignoresResumePoints\"\x86\x01\n" +
+	"\x15ignores_resume_points\x18\x0e \x01(\bR\x13ignoresResumePoints\"\xad\x01\n" +
 	"\rCacheCounters\x12%\n" +
 	"\x0equeried_tokens\x18\x01 \x01(\x04R\rqueriedTokens\x12!\n" +
 	"\ffound_tokens\x18\x02 \x01(\x04R\vfoundTokens\x12+\n" +
-	"\x11unreported_tokens\x18\x03 \x01(\x04R\x10unreportedTokens\"N\n" +
+	"\x11unreported_tokens\x18\x03 \x01(\x04R\x10unreportedTokens\x12\x1a\n" +
+	"\x06age_ms\x18\x04 \x01(\x04H\x00R\x05ageMs\x88\x01\x01B\t\n" +
+	"\a_age_ms\"N\n" +
 	"\x11HeartbeatResponse\x12!\n" +
 	"\fneeds_report\x18\x01 \x01(\bR\vneedsReport\x12\x16\n" +
 	"\x06period\x18\x02 \x01(\x04R\x06period\"\xa2\x01\n" +
@@ -1107,6 +1118,7 @@ func file_prefixd_engine_v1_engine_proto_init() {
 		return
 	}
 	file_prefixd_engine_v1_engine_proto_msgTypes[4].OneofWrappers = []any{}
+	file_prefixd_engine_v1_engine_proto_msgTypes[6].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -331,6 +331,7 @@ impl Connection {
         };
         let seconds = read_at.duration_since(self.metrics_at).as_secs_f64();
         self.metrics_at = read_at;
+        let started_at = metrics.as_ref().and_then(|metrics| metrics.started_at);
         let is_reported = self.ranks.values().any(|rank| rank.counters.reporting.get() == 1);
         for (number, rank) in &mut self.ranks {
             rank.counters.elsewhere.set(i64::from(is_reported && rank.counters.unreachable.get() == 1));
@@ -340,10 +341,10 @@ impl Connection {
                 let is_silent = rank.silence.update(values.computed_tokens(), values.block_tokens, messages);
                 rank.counters.silent.set(i64::from(is_silent && !values.is_prefix_caching_off));
             }
-            rank.stats.send_replace(values.map(|values| rank.tracker.update(values, seconds)));
+            rank.stats.send_replace(values.map(|values| rank.tracker.update(values, seconds).with_start(started_at)));
             rank.counters.prefill_rate.set(rank.tracker.prefill_rate() as i64);
         }
-        let Some(started_at) = metrics.and_then(|metrics| metrics.started_at) else { return };
+        let Some(started_at) = started_at else { return };
         if self.started_at.is_some_and(|before| started_at > before) {
             for rank in self.ranks.values() {
                 rank.restarted.notify_one();

@@ -3,6 +3,7 @@
 use prefixd_kinds::metrics::RankMetrics;
 use prefixd_proto::engine::CacheCounters;
 use prefixd_proto::inferencecache::ReplicaStats;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Factor by which the sums of a [`StatsTracker`] decay each second.
 const KEPT_PER_SECOND: f64 = 0.98;
@@ -18,6 +19,17 @@ pub struct EngineStats {
     pub stats: ReplicaStats,
     /// Totals since the engine's start; `None` for a decode engine, whose prompts its prefill engines have counted.
     pub counters: Option<CacheCounters>,
+}
+
+impl EngineStats {
+    /// Sets the age of the counters from the start of the engine's process, in seconds since the Unix epoch.
+    pub fn with_start(mut self, started_at: Option<f64>) -> Self {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+        if let Some(counters) = &mut self.counters {
+            counters.age_ms = started_at.filter(|at| *at <= now).map(|at| ((now - at) * 1_000.0) as u64);
+        }
+        self
+    }
 }
 
 /// Computes the statistics of a replica from its metrics, which are read once a second.
@@ -79,6 +91,7 @@ fn counters(metrics: &RankMetrics) -> Option<CacheCounters> {
         queried_tokens: (metrics.queries() - transferred) as u64,
         found_tokens: (metrics.hit_tokens + metrics.second_tier_hit_tokens - transferred) as u64,
         unreported_tokens: metrics.external_hit_tokens() as u64,
+        age_ms: None,
     })
 }
 
@@ -140,7 +153,10 @@ sglang:page_size{model_name="m"} 16.0
         assert!(off.ranks[&0].is_prefix_caching_off);
         let mut tracker = StatsTracker::default();
         let EngineStats { stats, counters } = tracker.update(rank, 1.0);
-        assert_eq!(counters, Some(CacheCounters { queried_tokens: 1_000, found_tokens: 260, unreported_tokens: 10 }));
+        assert_eq!(
+            counters,
+            Some(CacheCounters { queried_tokens: 1_000, found_tokens: 260, unreported_tokens: 10, age_ms: None })
+        );
         assert_eq!((stats.running_requests, stats.waiting_requests), (Some(3), Some(1)));
         assert_eq!((stats.t2_hit_tokens, stats.t2_query_tokens, stats.kv_capacity_tokens), (10, 40, Some(2080)));
         assert_eq!((stats.hit_rate, stats.kv_usage), (0.25, Some(0.9)));
@@ -171,14 +187,14 @@ sglang:page_size{model_name="m"} 16.0
     fn hits_in_a_shared_store_are_marked_and_transfers_are_no_hits() {
         let counters_of = |kind, page: String| counters(&parse(kind, &page).unwrap().ranks[&0]);
         let with_store = format!("{SGLANG}sglang:cached_tokens_total{{cache_source=\"storage\"}} 20.0\n");
-        let expected = CacheCounters { queried_tokens: 100, found_tokens: 90, unreported_tokens: 20 };
+        let expected = CacheCounters { queried_tokens: 100, found_tokens: 90, unreported_tokens: 20, age_ms: None };
         assert_eq!(counters_of(Kind::Sglang, with_store), Some(expected));
 
         let with_transfers = |tokens: u32| {
             let hits = format!("vllm:external_prefix_cache_hits_total{{engine=\"0\"}} {tokens}");
             format!("{VLLM}{hits}\nvllm:prompt_tokens_cached_by_source_total{{engine=\"0\",source=\"p2p\"}} {tokens}\n")
         };
-        let expected = CacheCounters { queried_tokens: 900, found_tokens: 250, unreported_tokens: 0 };
+        let expected = CacheCounters { queried_tokens: 900, found_tokens: 250, unreported_tokens: 0, age_ms: None };
         assert_eq!(counters_of(Kind::Vllm, with_transfers(100)), Some(expected));
         assert_eq!(counters_of(Kind::Vllm, with_transfers(740)), None);
     }

@@ -73,6 +73,10 @@ impl Chooser for RouterService {
         choose::recent_prompts(&self.router, replica)
     }
 
+    fn replicas_without_sidecars(&self) -> Vec<ReplicaId> {
+        self.router.replicas_without_sidecars()
+    }
+
     fn shared_state(self: Arc<Self>) -> Arc<dyn SharedState> {
         self.router.live().clone()
     }

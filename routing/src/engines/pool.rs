@@ -29,6 +29,11 @@ const HEARTBEAT_OVERDUE_US: u64 = 3_000_000;
 /// Latest load and size of the KV cache in tokens, by replica id.
 pub(super) type Loads = HashMap<Arc<str>, (LoadReport, Option<u64>)>;
 
+/// Time after its latest progress for which an engine counts as serving requests.
+const SERVING_PERIOD: Duration = Duration::from_secs(120);
+/// Time after the end of its sidecar in which an engine may only be finishing its requests.
+const SHUTDOWN_TIME: Duration = Duration::from_secs(30);
+
 /// Whether a replica's cache is known.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reports {
@@ -214,6 +219,17 @@ impl Replica {
     pub fn endpoint(&self) -> Option<String> {
         let by_name = || self.url.as_ref().map(|url| format!("{}:{}", url.host(), url.port()));
         self.engine.address.map(|address| address.to_string()).or_else(by_name)
+    }
+
+    /// True if the engine has recently worked on a request, long after its sidecar's last report. An engine that is
+    /// shut down together with its sidecar still finishes its requests.
+    pub(crate) fn serves_without_sidecar(&self, now_us: u64) -> bool {
+        if !self.has_lost_sidecar() || self.is_from_node || self.engine.is_listed() {
+            return false;
+        }
+        let silence = Duration::from_micros(now_us.saturating_sub(self.last_report_us));
+        let idle_time = self.engine.health().progress_at().map(|at| at.elapsed());
+        idle_time.is_some_and(|idle_time| idle_time < SERVING_PERIOD && idle_time + SHUTDOWN_TIME < silence)
     }
 
     /// True if the cluster knows that the replica's sidecar has stopped. Without a quorum, it can't know that.

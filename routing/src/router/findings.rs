@@ -8,6 +8,7 @@ use crate::engines::tenant::Tenant;
 use crate::finding_codes as codes;
 use crate::router::{PoolDemand, Router};
 use crate::tokenize::check::TokenizerState;
+use prefixd_index::engine::ReplicaId;
 use prefixd_proto::finding::{Finding, Severity};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -45,6 +46,21 @@ impl Router {
             }
         }
         findings
+    }
+
+    /// Returns the replicas that have recently served requests, although their sidecars have stopped.
+    pub fn replicas_without_sidecars(&self) -> Vec<ReplicaId> {
+        let now_us = self.index().now_us;
+        let mut ids = Vec::new();
+        for tenant in self.pools.tenants() {
+            let pools = tenant.pools();
+            let replicas = pools.registered.iter().chain(&pools.for_gateways);
+            for replica in replicas.filter(|replica| replica.serves_without_sidecar(now_us)) {
+                let model = replica.model_name().map(ToString::to_string).unwrap_or_default();
+                ids.push(ReplicaId { tenant: tenant.name.to_string(), model, replica: replica.id.to_string() });
+            }
+        }
+        ids
     }
 
     /// Returns the default tenant if it receives requests, but has no registered engine.

@@ -337,14 +337,18 @@ async fn an_engine_outlives_its_sidecar_until_its_requests_fail() {
         site.report(ReportRequest { epoch, leaving: !is_killed, ..report("b", &tokens(1)) });
         site.apply(Command::SilenceEngine(SilentEngine { id: id.clone(), epoch, sequence: 1, since_us: 0 }));
         site.chosen().await;
+        site.respond("b", &[200]).await;
         sleep(40 * SECOND).await;
         assert_eq!(site.chosen().await, "a b");
+        assert_eq!(site.router.replicas_without_sidecars(), [], "it may have shut down with its sidecar");
 
         site.apply(Command::ClearReplicas(vec![id.clone()]));
         assert!(site.index.view().engine(&id).is_none());
         for _ in 0..3 {
             sleep(300 * SECOND).await;
+            assert_eq!(site.router.replicas_without_sidecars(), []);
             site.respond("b", &[200]).await;
+            assert_eq!(site.router.replicas_without_sidecars(), std::slice::from_ref(&id));
         }
         assert_eq!(site.chosen().await, "a b");
         let route = site.route_in("t", &completion(1), &[], &["b"]).await.unwrap();

@@ -63,6 +63,17 @@ fn inactive(engines: &[EngineSummary], view: &View, now_us: u64) -> Option<Findi
     Some(Finding::new(Severity::Degraded, codes::ENGINES_SILENT, problem, fix))
 }
 
+/// Names the replicas that take requests although their sidecars have stopped.
+pub(crate) fn without_sidecars(replicas: &[ReplicaId]) -> Option<Finding> {
+    if replicas.is_empty() {
+        return None;
+    }
+    let subject = count(replicas.len(), "engine takes", "engines take");
+    let names = list_replicas(replicas.iter().map(|id| (id, String::new())), replicas.len());
+    let problem = format!("{subject} requests without a sidecar, so the index lacks the cached prefixes: {names}");
+    Some(Finding::new(Severity::Degraded, codes::SIDECARS_MISSING, problem, "start the sidecars"))
+}
+
 /// Names the active engines whose registration contradicts that of another engine.
 fn conflicts(engines: &[EngineSummary]) -> Option<Finding> {
     let active = engines.iter().filter(|summary| summary.state.status == EngineStatus::Active);

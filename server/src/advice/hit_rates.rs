@@ -1,4 +1,4 @@
-//! Compares the cached tokens that the lookups of a model find with those that its engines count.
+//! Computes the hit rates that the engines measure and that the lookups predict, and compares them for a model.
 //!
 //! The two sides needn't see the same prompts: clients can bypass the gateway, and a gateway can look up prompts that it
 //! sends elsewhere. If one side has seen more tokens, the surplus may hold any of that side's hits. The comparison uses
@@ -7,6 +7,7 @@
 use crate::lookup_samples::{Sample, TokenCounts, model_key};
 use prefixd_index::delta::CacheCounters;
 use prefixd_proto::live::ModelLookups;
+use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
@@ -18,6 +19,35 @@ const MAX_RATIO: f64 = 2.0 / 3.0;
 const MATCHES_BEFORE_SPREADING: usize = 3;
 /// Time after the first lookup of a block in which the engine may not have reported that block yet.
 const IN_FLIGHT_TIME: Duration = Duration::from_secs(3);
+
+/// The hit rates of some time, from 0 to 1. The findings, the page and `prefixd top` all show these.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct HitRates {
+    /// Share of the prompt tokens that the engines have found in their caches.
+    pub measured: Option<f64>,
+    /// True if no engine has counted tokens, and `measured` is the mean of the rates that the producers report.
+    pub is_mean: bool,
+    /// True if `measured` may lack tokens that an engine has served without its sidecar.
+    pub is_incomplete: bool,
+    /// Share of the prompt tokens that were cached according to the index.
+    pub predicted: Option<f64>,
+}
+
+impl HitRates {
+    /// Computes the rates from the tokens of the lookups and of the engines. `reported` has the rate of each producer.
+    pub(crate) fn of(asked: f64, predicted: f64, engines: CacheCounters, reported: &[f64]) -> Self {
+        let share = |part: f64, whole: f64| (whole > 0.0).then(|| (part / whole).min(1.0));
+        let counted = share(engines.found_tokens as f64, engines.queried_tokens as f64);
+        // A producer that counts no hits reports 0.
+        let mean = share(reported.iter().sum(), reported.len() as f64).filter(|mean| *mean > 0.0);
+        Self {
+            measured: counted.or(mean),
+            is_mean: counted.is_none() && mean.is_some(),
+            is_incomplete: false,
+            predicted: share(predicted, asked),
+        }
+    }
+}
 
 /// The side that finds far more cached tokens than the other.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -46,14 +76,15 @@ pub(super) fn set_weights(samples: &mut [Sample], counts: &HashMap<u64, TokenCou
 pub(super) fn summarize(key: u64, samples: &[&Sample], counts: TokenCounts, engine_count: usize) -> ModelLookups {
     let asked = counts.asked as f64;
     let hinted = counts.hinted as f64;
-    // Only the samples show the matches that gave no hint.
+    let found = counts.predicted as f64;
+    // Only the samples show the matches of lookups that were refused without reading the index.
     let without_hint = samples.iter().filter(|sample| sample.gate.is_some());
-    let found = hinted + without_hint.map(|sample| matched_tokens(sample)).sum::<f64>();
+    let cached = found.max(hinted + without_hint.map(|sample| matched_tokens(sample)).sum::<f64>());
     let unsampled = asked - samples.iter().map(|sample| prompt_tokens(sample)).sum::<f64>();
     // Two standard deviations of a sum of independent terms, each between 0 and the tokens of its sample.
     let sampling_error = samples.iter().map(|sample| prompt_tokens(sample).powi(2)).sum::<f64>().sqrt();
     let min_hits = hinted - sampling_error - spread_tokens(samples, engine_count);
-    let max_hits = found + sampling_error + in_flight_tokens(samples) + unsampled.max(0.0);
+    let max_hits = cached + sampling_error + in_flight_tokens(samples) + unsampled.max(0.0);
     ModelLookups { key, asked, found, min_hits, max_hits, asked_earlier: 0.0 }
 }
 

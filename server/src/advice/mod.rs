@@ -2,7 +2,7 @@
 
 pub(crate) mod engines;
 pub mod findings;
-mod hit_rates;
+pub mod hit_rates;
 pub mod lookup;
 pub mod summary;
 pub mod traffic;

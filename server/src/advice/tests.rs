@@ -148,13 +148,15 @@ impl Fleet {
         let gate = view.lookup(&request, self.now_us, &config, &mut LookupScratch::default()).gate;
         let depths = view.depths(&request, self.now_us, &config);
         let sample = Sample { at: self.now, ..Sample::new(&request, request.token_ids.len() as i32, gate, depths) };
-        let hinted = if gate.is_none() { (sample.matched_share * sample.tokens) as u64 } else { 0 };
+        let predicted = (sample.matched_share * sample.tokens) as u64;
+        let hinted = if gate.is_none() { predicted } else { 0 };
         let asked = request.token_ids.len() as u64 + std::mem::take(&mut self.unsampled_tokens);
-        let counts = TokenCounts { asked, hinted, engines: std::mem::take(&mut self.counted) };
+        let counts = TokenCounts { asked, predicted, hinted, engines: std::mem::take(&mut self.counted) };
         let observations = Observations {
             samples: vec![sample],
             counts: HashMap::from([(model_key(request.tenant, request.model), counts)]),
             peer_totals: self.totals.repeat(self.peers),
+            is_incomplete: false,
         };
         let evaluation = self.traffic.evaluate(observations, &view, self.now_us, self.now);
         self.findings = evaluation.findings;

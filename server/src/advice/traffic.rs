@@ -4,10 +4,11 @@
 //! 2. Do matches often end at a block that the index has lost?
 //! 3. Do the engines find far more or far less in their caches than the lookups find in the index?
 
-use crate::advice::hit_rates::{self, Disagreement};
+use crate::advice::hit_rates::{self, Disagreement, HitRates};
 use crate::advice::lookup::{QUOTA_FIX, REGISTERED_GAP_FIX, UNREGISTERED_GAP_FIX};
 use crate::finding_codes as codes;
 use crate::lookup_samples::{Evaluation, LookupNames, Observations, Sample, TokenCounts, model_key};
+use prefixd_index::delta::CacheCounters;
 use prefixd_index::engine::{EngineStatus, Registration, ReplicaId};
 use prefixd_index::{Gate, LookupRequest, LookupScratch, View};
 use prefixd_proto::finding::{Finding, Severity};
@@ -62,7 +63,7 @@ struct ModelSamples<'a> {
 impl Traffic {
     /// Adds new observations, forgets old ones, and evaluates the rest. `now_us` is the cluster time.
     pub(crate) fn evaluate(&mut self, new: Observations, view: &View, now_us: u64, now: Instant) -> Evaluation {
-        let Observations { mut samples, counts, peer_totals } = new;
+        let Observations { mut samples, counts, peer_totals, .. } = new;
         hit_rates::set_weights(&mut samples, &counts);
         self.counts.push((now, counts));
         self.counts.retain(|(at, _)| now < *at + 2 * WINDOW);
@@ -108,9 +109,12 @@ impl Traffic {
             if missed_hits.is_none() {
                 // SGLang counts a request at its end, so an earlier surplus of lookups may be in the engines' counts.
                 let late_tokens = (lookups.asked_earlier - earlier.engines.queried_tokens as f64).max(0.0);
-                missed_hits = model
+                let reported = model.hit_rates(view, now_us);
+                let rates = HitRates::of(lookups.asked, lookups.found, counts.engines, &reported);
+                let fix = model
                     .disagreement(&lookups, counts, late_tokens, view)
-                    .or_else(|| model.unindexed(view, now_us, now));
+                    .or_else(|| model.unindexed(&reported, view, now));
+                missed_hits = fix.map(|fix| model.missed_hits(rates, fix));
             }
         }
         findings.extend(missed_hits);
@@ -124,6 +128,7 @@ impl Traffic {
             let Some(counts) = by_model.get(&key) else { continue };
             let total = &mut totals[usize::from(now >= *at + WINDOW)];
             total.asked += counts.asked;
+            total.predicted += counts.predicted;
             total.hinted += counts.hinted;
             total.engines.add(counts.engines);
         }
@@ -253,37 +258,35 @@ impl ModelSamples<'_> {
         ReplicaId { tenant: self.tenant.into(), model: self.model.into(), replica: replica.into() }
     }
 
-    /// Reports that the `lookups` on all nodes [disagree](hit_rates) with the engines' counters.
+    /// Returns the likely causes if the `lookups` on all nodes [disagree](hit_rates) with the engines' counters.
     fn disagreement(
         &self,
         lookups: &ModelLookups,
         counts: TokenCounts,
         late_tokens: f64,
         view: &View,
-    ) -> Option<Finding> {
-        let fix = match hit_rates::compare(lookups, counts.engines, late_tokens)? {
+    ) -> Option<String> {
+        Some(match hit_rates::compare(lookups, counts.engines, late_tokens)? {
             Disagreement::EnginesFindMore => likely_causes(&self.samples, view.full_quota(self.tenant).is_some()),
             Disagreement::LookupsFindMore => UNFOLLOWED_HINTS_FIX.to_owned(),
-        };
-        let engines_rate = counts.engines.found_tokens as f64 / counts.engines.queried_tokens as f64;
-        Some(self.missed_hits(lookups.found / lookups.asked, engines_rate, fix))
+        })
     }
 
-    fn missed_hits(&self, lookups_rate: f64, engines_rate: f64, fix: String) -> Finding {
+    fn missed_hits(&self, rates: HitRates, fix: String) -> Finding {
         let problem = format!(
             "lookups of tenant {:?} and model {:?} find {:.0}% of their tokens, but the engines have a hit rate of {:.0}%",
             shorten(self.tenant),
             shorten(self.model),
-            lookups_rate * 100.0,
-            engines_rate * 100.0
+            rates.predicted.unwrap_or(0.0) * 100.0,
+            rates.measured.unwrap_or(0.0) * 100.0
         );
         Finding::new(Severity::Degraded, codes::HITS_MISSED, problem, fix)
     }
 
-    /// Reports that the engines find far more than the lookups do, if the index evidently lacks the gateway's own
-    /// prompts: they don't appear after their lookups, or the quota is full. This needs no counters, and holds however
-    /// many clients bypass the gateway.
-    fn unindexed(&self, view: &View, now_us: u64, now: Instant) -> Option<Finding> {
+    /// Returns the likely causes if the `reported` hit rates are far above that of the lookups, and the index evidently
+    /// lacks the gateway's own prompts: they don't appear after their lookups, or the quota is full. This needs no
+    /// counters, and holds however many clients bypass the gateway.
+    fn unindexed(&self, reported: &[f64], view: &View, now: Instant) -> Option<String> {
         let mut samples = self.samples.clone();
         samples.retain(|sample| sample.at + REPORT_TIME <= now && sample.gate != Some(Gate::NoFullBlock));
         let indexed = samples.iter().filter(|sample| sample.was_indexed).count();
@@ -295,24 +298,20 @@ impl ModelSamples<'_> {
 
         let tokens: f64 = samples.iter().map(|sample| sample.tokens).sum();
         let matched_tokens: f64 = samples.iter().map(|sample| sample.matched_share * sample.tokens).sum();
-        let lookups_rate = matched_tokens / tokens;
-        let rates = self.hit_rates(view, now_us);
-        let engines_rate = rates.iter().sum::<f64>() / rates.len().max(1) as f64;
-        if engines_rate - lookups_rate <= HIT_RATE_TOLERANCE {
-            return None;
-        }
-        Some(self.missed_hits(lookups_rate, engines_rate, likely_causes(&samples, is_quota_full)))
+        // Producers also report 0 for an idle engine.
+        let of_busy_engines: Vec<f64> = reported.iter().copied().filter(|rate| *rate > 0.0).collect();
+        let rates = HitRates::of(tokens, matched_tokens, CacheCounters::default(), &of_busy_engines);
+        (rates.measured? - rates.predicted? > HIT_RATE_TOLERANCE).then(|| likely_causes(&samples, is_quota_full))
     }
 
-    /// Returns the current hit rate of each active engine, up to 1. A rate of 0 is left out, because producers also
-    /// report it for an idle engine.
+    /// Returns the current hit rate of each active engine, up to 1.
     fn hit_rates(&self, view: &View, now_us: u64) -> Vec<f64> {
         let mut rates = Vec::new();
         for reported in view.replica_stats(self.tenant, self.model) {
             let id = self.replica_id(&reported.replica);
             let is_active = view.engine(&id).is_none_or(|engine| engine.state.status == EngineStatus::Active);
             let is_recent = now_us.saturating_sub(reported.reported_us) < MAX_STATS_AGE_US;
-            if is_active && is_recent && reported.stats.hit_rate > 0.0 {
+            if is_active && is_recent {
                 rates.push(reported.stats.hit_rate.min(1.0).into());
             }
         }

@@ -27,6 +27,9 @@ pub trait Chooser: Send + Sync {
     /// Returns the prompts that the extension has recently sent to a replica, for FindAncestors.
     fn recent_prompts(&self, replica: &ReplicaId) -> Vec<RecentPrompt>;
 
+    /// Returns the replicas that have recently served requests, although their sidecars have stopped.
+    fn replicas_without_sidecars(&self) -> Vec<ReplicaId>;
+
     /// Returns the state that the extension shares with other nodes. The initial state that it sends to a peer
     /// must end with a `Synced` frame.
     fn shared_state(self: Arc<Self>) -> Arc<dyn SharedState>;

@@ -7,7 +7,7 @@ use crate::grpc::budget::UNCHARGED_BYTES;
 use crate::grpc::caller::Caller;
 use crate::grpc::deadline::{self, LookupTimer};
 use crate::grpc::{CLUSTER_HEADER, GrpcContext};
-use crate::lookup_samples::Sample;
+use crate::lookup_samples::{Prediction, Sample};
 use crate::metrics::lookups::LookupOutcome;
 use prefixd_index::limits::RESERVED_TENANT;
 use prefixd_index::{AnswerRef, Gate, LookupRequest, LookupScratch, Prompt, View};
@@ -39,7 +39,7 @@ pub(super) struct LookupOptions {
     pub(super) timer: LookupTimer,
     /// The request's limit on the replicas in the response, if any.
     pub(super) max_replicas: Option<NonZeroU32>,
-    /// True for an operator's test call, which isn't recorded anywhere.
+    /// True for an operator's test call or a client's repeated attempt, which isn't recorded anywhere.
     pub(super) is_dry_run: bool,
 }
 
@@ -148,9 +148,9 @@ impl GrpcContext {
     fn record_matches<B>(&self, request: &LookupRequest<'_, B>, answer: &AnswerRef<'_>) {
         self.access_counts.record(answer.accesses.clone());
         let hinted = answer.scores().map(|score| score.matched_tokens).max().unwrap_or(0);
-        let asked = prompt_token_count(request);
-        self.metrics.lookups.record_tokens(asked, hinted.max(answer.refused_tokens));
-        self.reporting.index_live.samples.count_lookup(request.tenant, request.model, asked, hinted);
+        let prediction = Prediction::new(prompt_token_count(request), hinted, answer.refused_tokens);
+        self.metrics.lookups.record_tokens(prediction);
+        self.reporting.index_live.samples.count_lookup(request.tenant, request.model, prediction);
     }
 
     /// Adds a lookup to the [samples](crate::lookup_samples). The caller has claimed the sample.

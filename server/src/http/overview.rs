@@ -1,14 +1,19 @@
 //! Builds the [overview](crate::overview) of the cluster: the status summary, the index, the engines, recent events
 //! and the nodes.
 
+use crate::advice::hit_rates::HitRates;
 use crate::advice::summary::StatusSummary;
+use crate::finding_codes as codes;
 use crate::http::loaded::LoadedNode;
 use crate::metrics::Metrics;
+use crate::metrics::traffic::LastHour;
 use crate::overview::activity::{ClusterActivity, NodeActivity};
 use crate::overview::events::{EVENT_INTERVAL, EventRecorder, Observation};
 use crate::overview::{MAX_ENGINES, NodeRow, Overview, SummaryText, Window};
 use bytes::Bytes;
-use prefixd_proto::admin::{ListMembersResponse, ListReplicasRequest, MemberStatus};
+use prefixd_index::delta::CacheCounters;
+use prefixd_proto::admin::{ListMembersResponse, ListReplicasRequest, MemberStatus, Replica};
+use prefixd_proto::finding::{Code, Finding};
 use prefixd_raft::UNKNOWN_STALE_MS;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -19,6 +24,10 @@ const MAX_QUOTAS: usize = 20;
 const MAX_AGE: Duration = Duration::from_secs(1);
 /// Maximum size of the names and values of the engines in bytes.
 const MAX_ENGINE_BYTES: usize = 4 << 20;
+/// Time that the hit rates cover.
+const HOUR: Duration = Duration::from_hours(1);
+/// With these findings, engines may be serving tokens that nobody counts.
+const SIDECAR_CODES: [Code; 3] = [codes::ENGINES_SILENT, codes::ALL_ENGINES_SILENT, codes::SIDECARS_MISSING];
 
 /// Status summary and encoded overview.
 #[derive(Clone, Debug)]
@@ -132,6 +141,7 @@ impl Overviews {
         let (mut engines, engine_count) = node.replica_table(&ListReplicasRequest::default(), MAX_ENGINE_BYTES);
         engines.truncate(MAX_ENGINES);
         let traffic = activity.last_hour();
+        let hit_rates = self.hit_rates(&traffic, &engines, summary.findings());
         let overview = Overview {
             node: status.node_name,
             release: status.release,
@@ -153,12 +163,28 @@ impl Overviews {
             index_summary: activity.index_summary().expect("the activity includes this node"),
             quotas: node.view().tenants().into_iter().filter(|row| row.quota.is_some()).take(MAX_QUOTAS).collect(),
             traffic,
+            hit_rates,
         };
         let json = match &loaded.extension {
             Some(extension) => extension.encode_overview(overview, window),
             None => serde_json::to_vec(&overview),
         };
         Ok(EncodedOverview { summary, json: json?.into() })
+    }
+
+    fn hit_rates(&self, traffic: &LastHour, engines: &[Replica], findings: &[Finding]) -> HitRates {
+        let sum = |tokens: &[u64]| tokens.iter().map(|tokens| *tokens as f64).sum();
+        let counted = CacheCounters {
+            queried_tokens: traffic.engines_queried,
+            found_tokens: traffic.engines_found,
+            unreported_tokens: 0,
+        };
+        let reported: Vec<f64> = engines.iter().filter_map(|engine| engine.hit_rate).map(f64::from).collect();
+        let has_lost_tokens = self.metrics.engine_tokens_lost_at.lock().is_some_and(|at| at.elapsed() < HOUR);
+        let lacks_sidecars =
+            findings.iter().any(|finding| SIDECAR_CODES.iter().any(|code| code.name == finding.code.name));
+        let rates = HitRates::of(sum(&traffic.asked), sum(&traffic.matched), counted, &reported);
+        HitRates { is_incomplete: has_lost_tokens || lacks_sidecars, ..rates }
     }
 }
 

@@ -4,6 +4,7 @@
 //! A [`Gate`] is a condition for PREFIX_MATCH, and a *refusal* is a lookup that fails one.
 
 use crate::advice::lookup::gate_label;
+use crate::lookup_samples::Prediction;
 use crate::metrics::family::{self, Buckets, counters_by, histograms};
 use crate::metrics::traffic::{LATENCY_BOUNDS, TrafficTotals};
 use crate::metrics::{MAX_LABEL_BYTES, MAX_LABEL_VALUES, OTHER};
@@ -50,6 +51,8 @@ pub struct LookupCounters {
     other: ModelCounters,
     prompt_tokens: AtomicU64,
     matched_tokens: AtomicU64,
+    omitted_prompt_tokens: AtomicU64,
+    omitted_matched_tokens: AtomicU64,
     /// Calls of Choose, of which only the latency is recorded here.
     choices: ModelCounters,
     choices_without_tokens: AtomicU64,
@@ -135,18 +138,24 @@ impl LookupCounters {
         *self.choices_by_reason.lock().entry(without_hint).or_default() += 1;
     }
 
-    /// Records the tokens of a prompt, and the tokens of its longest match. A negative count is taken as 0.
-    pub fn record_tokens(&self, prompt: i32, matched: i32) {
-        self.prompt_tokens.fetch_add(u64::try_from(prompt).unwrap_or(0), Relaxed);
-        self.matched_tokens.fetch_add(u64::try_from(matched).unwrap_or(0), Relaxed);
+    /// Records the tokens of a prompt, and those that are predicted to be cached.
+    pub(crate) fn record_tokens(&self, prediction: Prediction) {
+        self.prompt_tokens.fetch_add(prediction.asked, Relaxed);
+        self.matched_tokens.fetch_add(prediction.predicted, Relaxed);
+    }
+
+    /// Keeps recorded tokens out of the overview's traffic, to which an extension adds them.
+    pub(crate) fn omit_from_traffic(&self, prediction: Prediction) {
+        self.omitted_prompt_tokens.fetch_add(prediction.asked, Relaxed);
+        self.omitted_matched_tokens.fetch_add(prediction.predicted, Relaxed);
     }
 
     /// Totals of all models.
     pub(super) fn traffic(&self) -> TrafficTotals {
         let pinned = self.models.pin();
         let mut totals = TrafficTotals {
-            asked_tokens: self.prompt_tokens.load(Relaxed),
-            matched_tokens: self.matched_tokens.load(Relaxed),
+            asked_tokens: self.prompt_tokens.load(Relaxed).saturating_sub(self.omitted_prompt_tokens.load(Relaxed)),
+            matched_tokens: self.matched_tokens.load(Relaxed).saturating_sub(self.omitted_matched_tokens.load(Relaxed)),
             without_tokens: self.choices_without_tokens.load(Relaxed),
             ..TrafficTotals::default()
         };
@@ -195,7 +204,7 @@ impl LookupCounters {
     /// Encodes the counters that have no `model` label.
     fn encode_totals(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let tokens = [("asked", &self.prompt_tokens), ("matched", &self.matched_tokens)];
-        let help = "Prompt tokens of lookups: all, and the most that a recommended replica has";
+        let help = "Prompt tokens of lookups and choices: all, and those that are predicted to be cached";
         counters_by(encoder, "prefixd_lookup_prompt_tokens", help, "kind", tokens)?;
 
         let help = "Duration of the Choose handler, without repeated calls";

@@ -43,6 +43,7 @@ use prometheus_client::registry::Registry;
 use results::ResultCounters;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Instant;
 use texts::TextCounters;
 use traffic::TrafficHistory;
 
@@ -76,6 +77,8 @@ pub struct Metrics {
     pub links: Arc<Links>,
     /// What the registered engines have counted since the start of this node.
     pub(crate) engine_tokens: Mutex<CacheCounters>,
+    /// When that count last lacked tokens that an engine had served without its sidecar.
+    pub(crate) engine_tokens_lost_at: Mutex<Option<Instant>>,
     model_labels: Mutex<ModelLabels>,
     traffic: TrafficHistory,
 }

@@ -7,6 +7,7 @@
 pub(crate) mod activity;
 pub mod events;
 
+use crate::advice::hit_rates::HitRates;
 use crate::metrics::traffic::LastHour;
 use events::Event;
 use prefixd_index::TenantStatus;
@@ -53,6 +54,9 @@ pub struct Overview {
     pub quotas: Vec<TenantStatus>,
     /// Traffic in the last hour, of all nodes whose [`NodeRow::usage`] is known.
     pub traffic: LastHour,
+    /// The hit rates of that traffic.
+    #[serde(default)]
+    pub hit_rates: HitRates,
     /// True if gateways have made lookups at any node.
     pub has_lookups: bool,
     /// True if the node has an extension, whose part of the page the browser then loads.

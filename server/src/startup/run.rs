@@ -158,7 +158,7 @@ impl RunningNode {
         if let Some(chooser) = &chooser {
             index.reporting.ancestors.set_chooser(Arc::downgrade(chooser));
         }
-        startup.complete_admin_service(&index, kubernetes_failures, extension.as_ref());
+        startup.complete_admin_service(&index, kubernetes_failures, extension.as_ref(), chooser.as_ref());
         let stopping = &startup.lifecycle.stopping;
         let current_config = Reloader::start(config, &index, extension.clone(), &startup.metrics, stopping)?;
 

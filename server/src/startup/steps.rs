@@ -118,6 +118,9 @@ impl<'a> Startup<'a> {
             for counts in new.counts.values() {
                 metrics.engine_tokens.lock().add(counts.engines);
             }
+            if new.is_incomplete {
+                *metrics.engine_tokens_lost_at.lock() = Some(Instant::now());
+            }
             traffic.evaluate(new, &node.view(), node.now_us(), Instant::now())
         };
         self.spawn_until_closed(Arc::clone(&index_live).maintain(evaluate));
@@ -165,13 +168,14 @@ impl<'a> Startup<'a> {
         index: &IndexService,
         kubernetes_failures: Failures,
         extension: Option<&Arc<dyn Extension>>,
+        chooser: Option<&Arc<dyn Chooser>>,
     ) {
         let node = &index.node;
         // The extension holds the node, so the node must not hold the extension.
         let extension = extension.map(Arc::downgrade);
         node.set_admin_extension(extension.clone().map(|extension| extension as Weak<dyn AdminExtension>));
         self.set_activity_handler(node, extension.clone());
-        self.set_finding_source(index, kubernetes_failures, extension);
+        self.set_finding_source(index, kubernetes_failures, extension, chooser.map(Arc::downgrade));
     }
 
     /// Adds the findings (problems for an operator to fix) of all other parts to the status of the Raft node.
@@ -180,6 +184,7 @@ impl<'a> Startup<'a> {
         index: &IndexService,
         kubernetes_failures: Failures,
         extension: Option<Weak<dyn Extension>>,
+        chooser: Option<Weak<dyn Chooser>>,
     ) {
         let settings = Arc::clone(&self.metrics.settings);
         let credentials = Arc::clone(&self.credentials);
@@ -193,6 +198,9 @@ impl<'a> Startup<'a> {
             findings.extend(traces::export::lost_spans_finding());
             if let Some(extension) = extension.as_ref().and_then(Weak::upgrade) {
                 findings.extend(extension.findings());
+            }
+            if let Some(chooser) = chooser.as_ref().and_then(Weak::upgrade) {
+                findings.extend(engines::without_sidecars(&chooser.replicas_without_sidecars()));
             }
             if let Some(reporting) = reporting.upgrade() {
                 let node = &reporting.node;

@@ -397,15 +397,18 @@ async fn no_report_is_accepted_if_its_write_fails() {
 #[tokio::test]
 async fn the_increases_of_an_engines_counters_are_its_measured_hits() {
     let server = Server::start().await;
-    let Sidecar { mut client, epoch, .. } = Sidecar::register(&server, 1, true).await;
-    // The engine is warm, and restarts after the second heartbeat.
+    let Sidecar { mut client, mut epoch, .. } = Sidecar::register(&server, 1, true).await;
+    // The engine is warm. It gets a new sidecar after the first heartbeat, and restarts after the second.
     for (queried_tokens, found_tokens) in [(9_000, 9_000), (9_100, 9_020), (10, 0), (110, 50)] {
+        if queried_tokens == 9_100 {
+            epoch = Sidecar::register(&server, 2, false).await.epoch;
+        }
         let heartbeat = api::HeartbeatRequest {
             tenant_id: "t".into(),
             model_id: "m".into(),
             replica_id: "r1".into(),
             epoch,
-            counters: Some(api::CacheCounters { queried_tokens, found_tokens, unreported_tokens: 0 }),
+            counters: Some(api::CacheCounters { queried_tokens, found_tokens, ..Default::default() }),
             ..Default::default()
         };
         client.heartbeat(heartbeat).await.unwrap();

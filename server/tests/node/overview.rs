@@ -25,11 +25,26 @@ async fn counts_the_tokens_and_reasons_of_lookups() {
     let shown = overview(&server).await;
     let (asked, matched) = (&shown.traffic.asked, &shown.traffic.matched);
     assert_eq!((asked.iter().sum::<u64>(), matched.iter().sum::<u64>()), (200, 100));
+    assert_eq!((shown.hit_rates.predicted, shown.hit_rates.measured), (Some(0.5), None));
     let reasons: Vec<_> = shown.traffic.without_hint.iter().map(|row| (&*row.reason, row.count)).collect();
     assert_eq!(reasons, [("No engine has cached a prefix of the prompt", 1)]);
     let engine = &shown.engines[0];
     assert_eq!((&*engine.replica, &*engine.state, engine.blocks), ("r1", "unregistered", 1));
     assert_eq!((shown.nodes[0].role.as_str(), shown.nodes[0].ready), ("leader", Some(true)));
     assert!(shown.nodes[0].memory_bytes.is_none_or(|bytes| bytes > 1 << 20));
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_mean_of_the_reported_hit_rates_includes_zeros() {
+    let server = Server::start().await;
+    for (replica, hit_rate) in [("a", 0.75), ("b", 0.0), ("c", 0.0)] {
+        let stats = Some(wire::ReplicaStats { hit_rate, ..Default::default() });
+        let update = wire::CacheStateUpdate { replica_id: replica.into(), stats, ..update("known", 100) };
+        server.client().await.report_cache_state(tokio_stream::iter([update])).await.unwrap();
+    }
+    wait_until("an overview has the engines", async || overview(&server).await.engine_count == 3).await;
+    let rates = overview(&server).await.hit_rates;
+    assert_eq!((rates.measured, rates.is_mean, rates.predicted), (Some(0.25), true, None));
     server.stop().await;
 }

@@ -2,7 +2,7 @@
 
 use crate::commands::ctl::{format, replicas};
 use crate::commands::router;
-use crate::table::{self, known, line, share};
+use crate::table::{self, known, line, percent, share};
 use prefixd_routing_service::overview::RouterOverview;
 use prefixd_server::metrics::traffic::LastHour;
 use prefixd_server::overview::NodeUsage;
@@ -85,20 +85,22 @@ fn index(overview: &RouterOverview) -> String {
 
 /// Summary of what the engines have found in their caches, and of what gateways have asked the nodes.
 fn lookups(overview: &RouterOverview) -> String {
-    let LastHour { asked, matched, engines_queried, engines_found, lookups, without_hint, .. } =
-        &overview.index.traffic;
-    let measured = match *engines_queried {
-        0 => "The engines have counted no prompt tokens in the last hour".to_owned(),
-        queried => {
-            let hit_rate = share(*engines_found, queried);
-            format!("The engines found {hit_rate} of {queried} prompt tokens in their caches in the last hour")
+    let LastHour { asked, engines_queried, lookups, without_hint, .. } = &overview.index.traffic;
+    let rates = overview.index.hit_rates;
+    let mut measured = match rates.measured.map(|rate| percent(rate as f32)) {
+        None => "The engines have counted no prompt tokens in the last hour".to_owned(),
+        Some(rate) if rates.is_mean => format!("The engines report a mean hit rate of {rate}"),
+        Some(rate) => {
+            format!("The engines found {rate} of {engines_queried} prompt tokens in their caches in the last hour")
         }
     };
-    let asked = asked.iter().sum::<u64>();
-    if asked == 0 {
-        return format!("{measured}; none were looked up");
+    if rates.is_incomplete {
+        measured += " (incomplete, because a sidecar was down)";
     }
-    let predicted = share(matched.iter().sum(), asked);
+    let Some(predicted) = rates.predicted.map(|rate| percent(rate as f32)) else {
+        return format!("{measured}; none were looked up");
+    };
+    let asked = asked.iter().sum::<u64>();
     let misses: u64 = without_hint.iter().map(|row| row.count).sum();
     let mut text = format!(
         "{measured};\nlookups predicted hits for {predicted} of {asked} prompt tokens; {misses} of {lookups} lookups got no hint"

@@ -235,6 +235,7 @@ mod tests {
         let overview = json!({
             "node": "n0", "release": "0.1.0", "verdict": verdict, "nodes": [node("n0", Some(true)), node("n2", None)],
             "engines": engines, "engine_count": 3, "traffic": traffic, "index_summary": index,
+            "hit_rates": {"is_mean": false, "is_incomplete": false, "predicted": 0.7},
             "has_lookups": false, "has_extension": false, "quotas": [],
             "requests": Summary::default(), "slowest": [], "latest": [], "events": [], "findings": findings,
         });

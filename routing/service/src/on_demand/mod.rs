@@ -167,6 +167,10 @@ impl Chooser for OnDemandRouter {
         self.0.running.get().map(|running| choose::recent_prompts(&running.router, replica)).unwrap_or_default()
     }
 
+    fn replicas_without_sidecars(&self) -> Vec<ReplicaId> {
+        self.0.running.get().map(|running| running.router.replicas_without_sidecars()).unwrap_or_default()
+    }
+
     fn shared_state(self: Arc<Self>) -> Arc<dyn SharedState> {
         self
     }

@@ -103,20 +103,18 @@ function showRates({ lookups_per_s, reports_per_s, lookup_p50_us: median, lookup
   draw(reportRateChart, traffic.interval_s, traffic.reports_per_s);
 }
 
-/** The engines' hit rate and its source: their counters, or else the rates of the producers that report one. */
-function measuredHitRate({ engines_queried: queried, engines_found: found }, engines) {
-  if (queried) return [percent(found / queried), `Of ${compact.format(queried)} prompt tokens`];
-  const rates = engines.map((engine) => engine.hit_rate).filter((rate) => rate !== null);
-  // A producer that counts no hits reports 0.
-  return total(rates) > 0 ? [percent(total(rates) / rates.length), "Mean of their current rates"] : ["–", "No engine has counted any"];
+/** Says where the engines' hit rate comes from. */
+function measuredSource({ measured, is_mean, is_incomplete }, queried) {
+  if (measured === null) return "No engine has counted any";
+  const source = is_mean ? "Mean of their current rates" : `Of ${compact.format(queried)} prompt tokens`;
+  return is_incomplete ? `${source}; incomplete, because a sidecar was down` : source;
 }
 
-function showTokens(traffic, engines) {
+function showTokens(traffic, rates) {
   const { interval_s, asked, matched } = traffic;
-  const [hitRate, source] = measuredHitRate(traffic, engines);
-  update("share", figure(hitRate), note(source));
+  update("share", figure(known(rates.measured, percent)), note(measuredSource(rates, traffic.engines_queried)));
   const all = total(asked);
-  update("traffic", figure(all ? percent(total(matched) / all) : "–"), note(all ? `Of ${compact.format(all)} prompt tokens` : "No lookups"));
+  update("traffic", figure(known(rates.predicted, percent)), note(all ? `Of ${compact.format(all)} prompt tokens` : "No lookups"));
   // The last interval isn't over, and would look like a drop in traffic.
   const perSecond = (counts) => [...counts.slice(0, -1).map((count) => count / interval_s), null];
   draw(tokenChart, interval_s, perSecond(asked), perSecond(matched));
@@ -146,6 +144,6 @@ export function showIndex(overview) {
   fill($("quotas"), QUOTA_COLUMNS, overview.quotas);
   // An extension shows the hits of its own requests.
   $("lookups").hidden = !overview.has_lookups && (overview.has_extension || !overview.traffic.engines_queried);
-  showTokens(overview.traffic, overview.engines);
+  showTokens(overview.traffic, overview.hit_rates);
   showReasons(overview.traffic);
 }

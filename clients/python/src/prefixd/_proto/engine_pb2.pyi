@@ -110,14 +110,16 @@ class HeartbeatRequest(_message.Message):
     def __init__(self, tenant_id: _Optional[str] = ..., model_id: _Optional[str] = ..., replica_id: _Optional[str] = ..., epoch: _Optional[int] = ..., stats: _Optional[_Union[_inferencecache_pb2.ReplicaStats, _Mapping[str, object]]] = ..., report_delay_ms: _Optional[int] = ..., cache_incomplete: bool = ..., needs_lookups: bool = ..., stored_blocks: _Optional[int] = ..., unplaced_blocks: _Optional[int] = ..., ranks: _Optional[int] = ..., first_rank: _Optional[int] = ..., counters: _Optional[_Union[CacheCounters, _Mapping[str, object]]] = ..., ignores_resume_points: bool = ...) -> None: ...
 
 class CacheCounters(_message.Message):
-    __slots__ = ("queried_tokens", "found_tokens", "unreported_tokens")
+    __slots__ = ("queried_tokens", "found_tokens", "unreported_tokens", "age_ms")
     QUERIED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     FOUND_TOKENS_FIELD_NUMBER: _ClassVar[int]
     UNREPORTED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    AGE_MS_FIELD_NUMBER: _ClassVar[int]
     queried_tokens: int
     found_tokens: int
     unreported_tokens: int
-    def __init__(self, queried_tokens: _Optional[int] = ..., found_tokens: _Optional[int] = ..., unreported_tokens: _Optional[int] = ...) -> None: ...
+    age_ms: int
+    def __init__(self, queried_tokens: _Optional[int] = ..., found_tokens: _Optional[int] = ..., unreported_tokens: _Optional[int] = ..., age_ms: _Optional[int] = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
     __slots__ = ("needs_report", "period")

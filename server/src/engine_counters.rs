@@ -1,0 +1,127 @@
+//! Turns the totals in the heartbeats of engines into increases.
+//!
+//! The readings outlast a registration, so the tokens that an engine serves without its sidecar are counted when the
+//! sidecar returns. They are *lost* if the engine has restarted in the meantime.
+
+use prefixd_index::delta::CacheCounters;
+use prefixd_index::engine::ReplicaId;
+use std::collections::HashMap;
+use std::time::Duration;
+
+/// A longer time between two heartbeats means that the sidecar was down.
+const MAX_PAUSE: Duration = Duration::from_secs(10);
+/// Time for which a reading is kept. The figures cover the same time.
+const RETENTION: Duration = Duration::from_hours(1);
+/// Maximum number of engines that are remembered.
+const MAX_ENGINES: usize = 65_536;
+
+/// What one heartbeat says about an engine's counters.
+#[derive(Copy, Clone, Debug)]
+pub(crate) struct Reading {
+    /// Cluster time of the heartbeat.
+    pub(crate) at_us: u64,
+    /// `None` if the producer couldn't read them.
+    pub(crate) totals: Option<CacheCounters>,
+    /// Time since the totals began, if it is known.
+    pub(crate) age: Option<Duration>,
+}
+
+/// The tokens between two readings.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Increase {
+    pub(crate) tokens: CacheCounters,
+    /// True if the engine may have served further tokens, which can't be counted any more.
+    pub(crate) is_incomplete: bool,
+}
+
+/// The latest totals of each engine.
+#[derive(Default)]
+pub(crate) struct EngineCounters(HashMap<ReplicaId, Known>);
+
+struct Known {
+    totals: CacheCounters,
+    read_us: u64,
+    /// Time of the latest heartbeat, with or without totals.
+    heard_us: u64,
+    /// True if the sidecar was down at some time after `read_us`.
+    was_down: bool,
+}
+
+impl EngineCounters {
+    /// Records a reading. The first one of an engine counts nothing, because the time of its tokens is unknown.
+    pub(crate) fn record(&mut self, id: &ReplicaId, reading: Reading) -> Increase {
+        let Reading { at_us, totals, age } = reading;
+        let known = totals.map(|totals| Known { totals, read_us: at_us, heard_us: at_us, was_down: false });
+        let has_room = self.0.len() < MAX_ENGINES;
+        let Some(previous) = self.0.get_mut(id) else {
+            if let Some(known) = known.filter(|_| has_room) {
+                self.0.insert(id.clone(), known);
+            }
+            return Increase::default();
+        };
+        let Some(pause_us) = at_us.checked_sub(previous.heard_us) else { return Increase::default() };
+        previous.heard_us = at_us;
+        previous.was_down |= Duration::from_micros(pause_us) > MAX_PAUSE;
+        let Some(known) = known else { return Increase::default() };
+        let totals = known.totals;
+        let previous = std::mem::replace(previous, known);
+
+        // Heartbeats on different nodes can overtake each other, so lower totals alone don't prove a restart.
+        let has_decreased = totals.queried_tokens < previous.totals.queried_tokens;
+        let is_new_process = age.is_some_and(|age| age < Duration::from_micros(at_us - previous.read_us));
+        if is_new_process || (has_decreased && previous.was_down) {
+            return Increase { tokens: totals.since(CacheCounters::default()), is_incomplete: previous.was_down };
+        }
+        Increase { tokens: totals.since(previous.totals), is_incomplete: false }
+    }
+
+    /// Forgets the engines that haven't been heard of for [`RETENTION`].
+    pub(crate) fn expire(&mut self, now_us: u64) {
+        self.0.retain(|_, known| Duration::from_micros(now_us.saturating_sub(known.heard_us)) < RETENTION);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Records readings of (second, queried tokens, age in seconds). Returns the sum, and whether it is incomplete.
+    fn count(readings: &[(u64, Option<u64>, Option<u64>)]) -> (u64, bool) {
+        let id = ReplicaId { tenant: "t".into(), model: "m".into(), replica: "r".into() };
+        let mut counters = EngineCounters::default();
+        let mut result = (0, false);
+        for &(second, queried, age) in readings {
+            let at_us = second * 1_000_000;
+            let totals = queried.map(|queried_tokens| CacheCounters { queried_tokens, ..CacheCounters::default() });
+            counters.expire(at_us);
+            let increase = counters.record(&id, Reading { at_us, totals, age: age.map(Duration::from_secs) });
+            result = (result.0 + increase.tokens.queried_tokens, result.1 || increase.is_incomplete);
+        }
+        result
+    }
+
+    #[test]
+    fn the_tokens_without_a_sidecar_are_counted_when_it_returns() {
+        assert_eq!(count(&[(0, Some(100), Some(50)), (600, None, None), (601, Some(900), Some(651))]), (800, false));
+        assert_eq!(count(&[(0, Some(100), None), (600, Some(900), None)]), (800, false));
+        assert_eq!(count(&[(0, Some(100), None), (4_000, Some(900), None)]), (0, false));
+    }
+
+    #[test]
+    fn a_restart_without_a_sidecar_makes_the_figure_incomplete() {
+        assert_eq!(count(&[(0, Some(100), Some(50)), (600, Some(900), Some(200))]), (900, true));
+        assert_eq!(count(&[(0, Some(100), None), (600, None, None), (601, Some(30), None)]), (30, true));
+    }
+
+    #[test]
+    fn a_restart_beside_its_sidecar_loses_nothing() {
+        let readings = [(0, Some(100), Some(50)), (8, None, None), (16, None, None), (24, Some(30), Some(20))];
+        assert_eq!(count(&readings), (30, false));
+    }
+
+    #[test]
+    fn an_overtaken_heartbeat_is_no_restart() {
+        assert_eq!(count(&[(5, Some(9_000), Some(50)), (5, Some(8_990), Some(49))]), (0, false));
+        assert_eq!(count(&[(5, Some(9_000), None), (4, Some(8_990), None), (6, Some(9_010), None)]), (10, false));
+    }
+}

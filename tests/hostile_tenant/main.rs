@@ -41,7 +41,7 @@ const MAX_CPU_RATIO: f64 = 5.0;
 /// The same ratio for [`crowded`]. The work depends on the number of blocks, and its blocks take 5 bytes instead of 19.
 const MAX_CROWDED_CPU_RATIO: f64 = MAX_CPU_RATIO * 19.0 / 5.0;
 /// Time of the honest tenant's reports beside the attacker, compared with that beside a tenant with ordinary messages.
-const MAX_LATENCY_RATIO: f64 = 3.0;
+const MAX_LATENCY_RATIO: f64 = 2.5;
 /// Replicas that share the blocks of [`crowded`], and the blocks.
 const CROWDED_REPLICAS: u64 = 2_000;
 const CROWDED_BLOCKS: u16 = 91;

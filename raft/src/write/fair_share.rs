@@ -1,9 +1,10 @@
 //! Shares the log and the apply thread between tenants.
 //!
 //! The log is applied in order, so a delta waits for everything before it. While several tenants report, each tenant
-//! therefore has a *window*: a limit on the estimated time to apply its deltas in flight. The window grows with the
-//! time that a commit takes. Further deltas wait in the tenant's *lane*, in order, and leave it for the ingest queues
-//! in groups called *parts*. A tenant that is alone has no limit.
+//! therefore has a *window*: a limit on the estimated time to apply its deltas in flight. Further deltas wait in the
+//! tenant's *lane*, in order, and leave it for the ingest queues in groups called *parts*. The lanes with waiting deltas
+//! share the time that a commit takes, so a tenant that doesn't wait takes nothing from the others. A tenant that is
+//! alone has no limit.
 //!
 //! A *submission* is the deltas of one caller for one tenant. It can span several parts, and a part can hold several
 //! submissions.
@@ -28,8 +29,10 @@ const MIN_WINDOW_US: f64 = 1_000.0;
 const MAX_WINDOW_US: f64 = 25_000.0;
 /// Smallest share of a tenant's reports that is assumed to come through this node.
 const MIN_OWN_SHARE: f64 = 0.2;
-/// Windows are computed as if at least this many lanes had waiting deltas.
-const MIN_WAITING_LANES: usize = 2;
+/// Share of a commit's duration that the windows of the waiting lanes may take. Below 1, a backlog shrinks the windows.
+const WINDOW_SHARE: f64 = 0.9;
+/// Largest factor by which a window grows with one commit, so that one slow commit doesn't admit a long backlog.
+const MAX_WINDOW_GROWTH: f64 = 1.25;
 /// Target size of the updates into which a large update is split, in blocks.
 const SPLIT_BLOCKS: usize = 1_024;
 /// An update above this cost in blocks is large.
@@ -90,8 +93,8 @@ struct Lane {
     parts_in_flight: usize,
     /// Estimated time to apply the parts in flight.
     in_flight_us: f64,
-    /// Duration of the last commit; `None` until the first part has finished.
-    commit_us: Option<f64>,
+    /// Limit of `in_flight_us`; 0 until the first part has finished.
+    window_us: f64,
 }
 
 impl Lane {
@@ -119,11 +122,9 @@ impl Lane {
 
     /// Divides the time of a commit among the waiting lanes, and then among the nodes that receive the tenant's
     /// reports. `own_share` is the fraction that this node receives.
-    fn window_us(&self, waiting_lanes: usize, own_share: f64) -> f64 {
-        let Some(commit_us) = self.commit_us else { return MIN_WINDOW_US };
-        // One more window is reserved for the tenants that have no waiting deltas.
-        let windows = waiting_lanes.max(MIN_WAITING_LANES) + 1;
-        (commit_us * own_share.max(MIN_OWN_SHARE) / windows as f64).clamp(MIN_WINDOW_US, MAX_WINDOW_US)
+    fn adapt_window(&mut self, commit_us: f64, waiting_lanes: usize, own_share: f64) {
+        let share_us = commit_us * WINDOW_SHARE * own_share.max(MIN_OWN_SHARE) / waiting_lanes.max(1) as f64;
+        self.window_us = share_us.min(self.window_us * MAX_WINDOW_GROWTH).clamp(MIN_WINDOW_US, MAX_WINDOW_US);
     }
 
     /// Takes as many deltas as fit into the window, and at least one if nothing is in flight.
@@ -252,13 +253,10 @@ impl FairShare {
 
     /// Moves as many deltas of a tenant to the ingest queues as its window allows.
     fn send_next_part(self: &Arc<Self>, lanes: &mut HashMap<String, Lane>, tenant: &str) {
-        let waiting_lanes = lanes.values().filter(|lane| lane.has_waiting()).count();
         let Some(lane) = lanes.get_mut(tenant) else { return };
-
         let mut costs = self.published.costs.lock();
         let us_per_block = costs.us_per_block(tenant);
-        let window_us = lane.window_us(waiting_lanes, costs.own_share(tenant));
-        let mut part = lane.take_part(window_us, us_per_block);
+        let mut part = lane.take_part(lane.window_us.max(MIN_WINDOW_US), us_per_block);
         if part.deltas.is_empty() {
             return;
         }
@@ -293,10 +291,12 @@ impl FairShare {
     async fn finish_part(self: Arc<Self>, part: PartInFlight) {
         let has_failed = part.result.clone().await.is_err();
         let mut lanes = self.lanes.lock();
+        let waiting_lanes = lanes.values().filter(|lane| lane.has_waiting()).count();
+        let own_share = self.published.costs.lock().own_share(&part.tenant);
         let Some(lane) = lanes.get_mut(&part.tenant) else { return };
         lane.in_flight_us -= part.cost_us;
         lane.parts_in_flight -= 1;
-        lane.commit_us = Some(self.published.mono_us().saturating_sub(part.began_us) as f64);
+        lane.adapt_window(self.published.mono_us().saturating_sub(part.began_us) as f64, waiting_lanes, own_share);
         if has_failed {
             // The waiting deltas get the same error now. Otherwise their parts would time out one after the other.
             let rest = lane.take_all();

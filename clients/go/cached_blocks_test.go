@@ -114,3 +114,20 @@ func TestABlockFollowsItsParentUnlessThatWouldChangeTheParent(t *testing.T) {
 		}
 	}
 }
+
+func TestALaterTurnRepeatsItsBlocksOnlyInANewPeriodOrWithoutPeriods(t *testing.T) {
+	now := time.Now()
+	hashes := BlockHashes(make([]uint32, 8), 1)
+	blocks := newCachedBlocks("t", "m", &inferencecache.RegisteredReplica{BlockTokens: 1})
+	turn := func(length int, period uint64) int {
+		blocks.add(hashes[:length], BlockOptions{})
+		count := len(blocks.report(now).Update.Prefixes)
+		blocks.accepted(&engine.ReportResponse{Period: period}, now)
+		return count
+	}
+	counts := []int{turn(4, 0), turn(5, 7), turn(6, 7)}
+	blocks.add(hashes[7:], BlockOptions{StartTokens: 7})
+	if counts = append(counts, turn(6, 7)); !slices.Equal(counts, []int{4, 2, 6, 7}) {
+		t.Fatalf("the reports have %v prefixes", counts)
+	}
+}

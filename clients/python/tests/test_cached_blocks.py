@@ -156,3 +156,18 @@ def test_an_adapter_that_a_node_would_refuse_is_ignored() -> None:
     blocks.add("a" * 1025, [b"a"], 16, T1)
     blocks.add("", [b"b"], 16, T1)
     assert added(blocks.report(0)) == [(b"b", 16)]
+
+
+def test_a_later_turn_repeats_its_blocks_only_in_a_new_period_or_without_periods() -> None:
+    blocks = registered()
+    hashes = [bytes([number]) for number in range(1, 9)]
+
+    def turn(length: int, period: int = 0) -> int:
+        blocks.add("", hashes[:length], 16, T1)
+        count = len(added(blocks.report(0)))
+        blocks.accepted(engine_pb.ReportResponse(period=period), 0)
+        return count
+
+    assert [turn(4), turn(5, period=7), turn(6)] == [4, 2, 6]
+    blocks.add("", [b"without a parent"], 32, T1)
+    assert turn(6) == 7

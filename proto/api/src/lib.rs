@@ -4,6 +4,7 @@
 pub mod call_failure;
 pub mod codec;
 pub mod json;
+mod token_ids;
 
 /// Public API, `inferencecache.v1alpha1`.
 pub use generated::inferencecache::v1alpha1 as inferencecache;

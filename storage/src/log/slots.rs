@@ -18,6 +18,10 @@ use crate::log::device::Device;
 const LINK_BYTES: u64 = 8;
 /// Size of a page of the kernel's cache on most systems.
 const PAGE_BYTES: u64 = 4096;
+/// Space that a small write allocates in a new slot, so that the next writes change no metadata.
+const ALLOCATION_STEP_BYTES: u64 = 16 * PAGE_BYTES;
+/// A write of this size allocates only its own space. Zeros would double its bytes, and save few changes of metadata.
+const LARGE_WRITE_BYTES: usize = 2 * PAGE_BYTES as usize;
 /// Free slots keep at most this much disk space, and no more than the used slots.
 const MAX_SPARE_BYTES: u64 = 128 << 20;
 
@@ -103,6 +107,8 @@ impl SlotFile {
 pub(super) struct SlotWriter {
     file: Arc<SlotFile>,
     tail: u64,
+    /// Offset up to which the slot of the tail has disk space; `None` if all of it has.
+    allocated_end: Option<u64>,
     /// The slots from the head to the tail; never empty.
     used: VecDeque<u64>,
     /// Free slots that still take disk space.
@@ -120,7 +126,7 @@ impl SlotWriter {
         for slot in &used {
             spare.remove(slot);
         }
-        SlotWriter { file, tail: tail.offset, used, spare, released: BTreeSet::new() }
+        SlotWriter { file, tail: tail.offset, allocated_end: None, used, spare, released: BTreeSet::new() }
     }
 
     /// Returns the offset at which the next write begins.
@@ -136,28 +142,30 @@ impl SlotWriter {
     /// Appends to the stream, with one write for each slot. Nothing is synced.
     pub fn write(&mut self, mut rest: &[u8]) -> Result<(), StorageFailure> {
         let file = Arc::clone(&self.file);
-        let mut lacks_space = false;
+        let is_large = rest.len() >= LARGE_WRITE_BYTES;
         loop {
             assert_eq!(self.used.back(), Some(&file.slot_of(self.tail)), "the tail is in the last used slot");
             let offset = self.tail;
             let slot_end = file.slot_of(offset) + file.slot_bytes;
             if slot_end > file.end() {
                 file.device.set_len(slot_end)?;
-                lacks_space = true;
+                self.allocated_end = Some(offset);
             }
             let room = (file.link_of(offset) - offset) as usize;
             if rest.len() <= room {
                 self.tail += rest.len() as u64;
-                // Zeros allocate the rest of a slot for later writes. Otherwise they complete the page, so that the
-                // kernel needn't read it.
-                let page_end = self.tail.next_multiple_of(PAGE_BYTES).min(slot_end);
-                let end = if lacks_space { slot_end } else { page_end };
+                // Zeros complete the page, so that the kernel needn't read it, or allocate space for later writes.
+                let allocates = !is_large && self.allocated_end.is_some_and(|end| end < self.tail);
+                let step = if allocates { ALLOCATION_STEP_BYTES } else { PAGE_BYTES };
+                let end = self.tail.next_multiple_of(step).min(slot_end);
+                self.allocated_end = self.allocated_end.map(|allocated_end| allocated_end.max(end));
                 let mut bytes = rest.to_vec();
                 bytes.resize((end - offset) as usize, 0);
                 return file.device.write_all_at(&bytes, offset);
             }
-            lacks_space = self.spare.is_empty();
+            let lacks_space = self.spare.is_empty();
             self.tail = self.take_free_slot();
+            self.allocated_end = lacks_space.then_some(self.tail);
             let mut bytes = rest[..room].to_vec();
             bytes.put_u64_le(self.tail);
             file.device.write_all_at(&bytes, offset)?;

@@ -19,6 +19,7 @@ mod prompt_template;
 mod service;
 #[cfg(test)]
 mod tests;
+mod tokenizer_file;
 mod workers;
 
 pub use chat::Chat;
@@ -27,4 +28,5 @@ pub use local_model::LocalModel;
 pub use local_models::LocalModels;
 pub use prompt_template::{RenderedPrompt, check_prompt_template, render_prompt};
 pub use service::{TokenLimits, TokenizeError, Tokenizers};
+pub use tokenizer_file::MemoryNeeds;
 pub use workers::{Slot, TextWorkers};

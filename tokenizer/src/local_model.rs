@@ -5,8 +5,8 @@ use crate::chat_template::ChatTemplate;
 use crate::error::FileError;
 use crate::jinja::Clock;
 use crate::model_files::{DEFAULT_TEMPLATE, ModelFiles, TOOL_USE_TEMPLATE};
+use crate::tokenizer_file;
 use crate::{Chat, LoadError, RenderError};
-use std::error::Error;
 use std::fmt;
 use std::ops::Range;
 use std::path::Path;
@@ -36,7 +36,8 @@ impl LocalModel {
     /// Loads the files of a folder.
     pub(super) fn load(folder: &Path, clock: Clock) -> Result<Self, LoadError> {
         let path = folder.join("tokenizer.json");
-        let tokenizer = read_tokenizer(&path).map_err(|error| LoadError::new(&path, FileError::Tokenizer(error)))?;
+        let tokenizer =
+            tokenizer_file::load(&path).map_err(|error| LoadError::new(&path, FileError::Tokenizer(error)))?;
         let has_independent_pieces =
             tokenizer.get_added_vocabulary().get_added_tokens_decoder().all(|(_, token)| !token.single_word);
         let files = ModelFiles::read(folder)?;
@@ -141,11 +142,6 @@ fn compile_template(
     ChatTemplate::new(source, &files.special_tokens, clock)
         .map(Some)
         .map_err(|error| LoadError::new(folder, FileError::Template { name, source: error }))
-}
-
-fn read_tokenizer(path: &Path) -> Result<Tokenizer, Box<dyn Error + Send + Sync>> {
-    let json = tokenizers::canonicalize_file(path)?;
-    tokenizers::from_json(&json)
 }
 
 /// Returns true if the bytes are all whitespace, or contain none.

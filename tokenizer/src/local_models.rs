@@ -2,8 +2,8 @@
 
 use crate::error::FileError;
 use crate::jinja::Clock;
-use crate::{LoadError, LocalModel};
-use std::collections::{BTreeMap, HashMap};
+use crate::{LoadError, LocalModel, MemoryNeeds};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
@@ -32,13 +32,40 @@ impl LocalModels {
     }
 
     pub(super) fn load_with_clock(dir: &Path, clock: Clock) -> Result<(Self, Vec<LoadError>), LoadError> {
-        let mut loader = Loader { clock, by_path: HashMap::new(), models: BTreeMap::new(), skipped: Vec::new() };
-        loader.load_folders(dir, "", 0)?;
-        if loader.models.is_empty() {
-            let first = loader.skipped.into_iter().next();
-            return Err(first.unwrap_or_else(|| LoadError::new(dir, FileError::NoModel)));
+        let mut by_path: HashMap<PathBuf, Arc<LocalModel>> = HashMap::new();
+        let mut load = |found: Found| -> Result<(String, Arc<LocalModel>), LoadError> {
+            let model = match by_path.get(&found.real_folder) {
+                Some(model) => Arc::clone(model),
+                None => Arc::new(LocalModel::load(&found.folder, clock)?),
+            };
+            by_path.insert(found.real_folder, Arc::clone(&model));
+            Ok((found.name, model))
+        };
+        let mut models = BTreeMap::new();
+        let mut skipped = Vec::new();
+        for found in Search::run(dir)? {
+            match found.and_then(&mut load) {
+                Ok((name, model)) => _ = models.insert(name, model),
+                Err(error) => skipped.push(error),
+            }
         }
-        Ok((Self { models: loader.models }, loader.skipped))
+        if models.is_empty() {
+            return Err(skipped.into_iter().next().unwrap_or_else(|| LoadError::new(dir, FileError::NoModel)));
+        }
+        Ok((Self { models }, skipped))
+    }
+
+    /// Estimates the memory of the models of a folder, without loading them. What can't be read needs none, and is
+    /// reported by [`LocalModels::load`].
+    pub fn memory_needs(dir: &Path) -> MemoryNeeds {
+        let mut needs = MemoryNeeds::default();
+        let mut seen = HashSet::new();
+        for found in Search::run(dir).unwrap_or_default().into_iter().flatten() {
+            if seen.insert(found.real_folder) {
+                _ = needs.add_file(&found.folder.join("tokenizer.json"));
+            }
+        }
+        needs
     }
 
     /// Returns the model with this name. The name may be untrusted, since it is never used as a path.
@@ -52,43 +79,52 @@ impl LocalModels {
     }
 }
 
-struct Loader {
-    clock: Clock,
-    /// Models by their path without symbolic links.
-    by_path: HashMap<PathBuf, Arc<LocalModel>>,
-    models: BTreeMap<String, Arc<LocalModel>>,
-    skipped: Vec<LoadError>,
+/// The folder of a model.
+struct Found {
+    name: String,
+    folder: PathBuf,
+    /// The folder without symbolic links.
+    real_folder: PathBuf,
 }
 
-impl Loader {
-    /// Loads the models below `parent`. Their names begin with `prefix`, which contains `slashes` slashes.
-    fn load_folders(&mut self, parent: &Path, prefix: &str, slashes: usize) -> Result<(), LoadError> {
+/// Each subfolder so far, with its model or with the reason why it is skipped.
+struct Search(Vec<Result<Found, LoadError>>);
+
+impl Search {
+    fn run(dir: &Path) -> Result<Vec<Result<Found, LoadError>>, LoadError> {
+        let mut search = Self(Vec::new());
+        search.add_folders(dir, "", 0)?;
+        Ok(search.0)
+    }
+
+    /// Adds the models below `parent`. Their names begin with `prefix`, which contains `slashes` slashes.
+    fn add_folders(&mut self, parent: &Path, prefix: &str, slashes: usize) -> Result<(), LoadError> {
         let folders = list_folders(parent).map_err(|error| LoadError::new(parent, error))?;
         let has_tokenizer = parent.join("tokenizer.json").exists();
         if has_tokenizer {
-            self.skipped.push(LoadError::new(parent, FileError::UnnamedModel));
+            self.0.push(Err(LoadError::new(parent, FileError::UnnamedModel)));
         } else if folders.is_empty() {
             return Err(LoadError::new(parent, FileError::NoModel));
         }
         for (folder_name, folder) in folders {
             let name = format!("{prefix}{folder_name}");
-            let loaded = if folder.join("tokenizer.json").exists() {
-                self.load_model(name, &folder)
+            let added = if folder.join("tokenizer.json").exists() {
+                self.add_model(name, &folder)
             } else if let Some(hub_name) = folder_name.strip_prefix(HUB_PREFIX) {
-                self.load_from_hub_cache(hub_name.replace("--", "/"), &folder)
+                self.add_from_hub_cache(hub_name.replace("--", "/"), &folder)
             } else if slashes < MAX_SLASHES {
-                self.load_folders(&folder, &format!("{name}/"), slashes + 1)
+                self.add_folders(&folder, &format!("{name}/"), slashes + 1)
             } else {
                 Err(LoadError::new(&folder, FileError::TooDeep))
             };
-            self.skipped.extend(loaded.err());
+            self.0.extend(added.err().map(Err));
         }
         Ok(())
     }
 
-    /// Loads the revision that `refs/main` names, or else the only revision. The layout is described at
+    /// Adds the revision that `refs/main` names, or else the only revision. The layout is described at
     /// <https://huggingface.co/docs/huggingface_hub/guides/manage-cache>.
-    fn load_from_hub_cache(&mut self, name: String, folder: &Path) -> Result<(), LoadError> {
+    fn add_from_hub_cache(&mut self, name: String, folder: &Path) -> Result<(), LoadError> {
         let snapshots = folder.join("snapshots");
         let mut revisions = list_folders(&snapshots).map_err(|error| LoadError::new(&snapshots, error))?;
         if let Ok(main) = fs::read_to_string(folder.join("refs/main")) {
@@ -98,17 +134,12 @@ impl Loader {
         if !revision.join("tokenizer.json").exists() {
             return Err(LoadError::new(revision, FileError::NoModel));
         }
-        self.load_model(name, revision)
+        self.add_model(name, revision)
     }
 
-    fn load_model(&mut self, name: String, folder: &Path) -> Result<(), LoadError> {
-        let path = folder.canonicalize().map_err(|error| LoadError::new(folder, error))?;
-        let model = match self.by_path.get(&path) {
-            Some(model) => model.clone(),
-            None => Arc::new(LocalModel::load(folder, self.clock)?),
-        };
-        self.by_path.insert(path, model.clone());
-        self.models.insert(name, model);
+    fn add_model(&mut self, name: String, folder: &Path) -> Result<(), LoadError> {
+        let real_folder = folder.canonicalize().map_err(|error| LoadError::new(folder, error))?;
+        self.0.push(Ok(Found { name, folder: folder.to_owned(), real_folder }));
         Ok(())
     }
 }

@@ -5,6 +5,7 @@ use crate::finding_codes as codes;
 use prefixd_index::limits::MAX_INDEX_BYTES;
 use prefixd_net::memory_guard;
 use prefixd_proto::finding::{Finding, Severity};
+use prefixd_tokenizer::{LocalModels, MemoryNeeds};
 use procfs::process::Process;
 use std::fs::read_to_string;
 use std::path::Path;
@@ -23,6 +24,8 @@ const ASSUMED_BYTES: u64 = 4_096 * MIB;
 const MIN_BYTES: u64 = 256 * MIB;
 /// Memory that a node needs in addition to the index, the write queue and the messages of calls.
 const BASE_BYTES: u64 = 96 * MIB;
+/// Memory of a node before it loads anything.
+const PROGRAM_BYTES: u64 = 16 * MIB;
 
 /// Recent lookups take at most the node's memory divided by this.
 const LOOKUPS_DIVISOR: u64 = 16;
@@ -53,11 +56,30 @@ pub(crate) enum TooLittleMemory {
          limit, or lower --max-index-bytes, --max-call-bytes or --max-message-bytes"
     )]
     ForSettings { node_mib: u64, needed_mib: u64 },
+    #[error(
+        "this node has {node_mib} MiB of memory, but needs at least {needed_mib} MiB with the tokenizers in \
+         --tokenizer-models-dir: raise its memory limit, or remove the models that it doesn't need"
+    )]
+    WithTokenizers { node_mib: u64, needed_mib: u64 },
 }
 
 /// Checks that the limits of a configuration fit into the memory of this process.
 pub(crate) fn check(config: &Config) -> Result<(), TooLittleMemory> {
-    check_bytes(node_bytes(), configured_bytes(config))
+    check_bytes(node_bytes(), configured_bytes(config))?;
+    let dir = config.settings.tokenizer_models_dir.as_deref();
+    check_tokenizers(node_bytes(), configured_bytes(config), dir.map(LocalModels::memory_needs).unwrap_or_default())
+}
+
+/// The tokenizers are loaded before the index, so their peak shares the memory only with the program.
+fn check_tokenizers(node_bytes: u64, configured_bytes: u64, needs: MemoryNeeds) -> Result<(), TooLittleMemory> {
+    let needed_bytes = (configured_bytes + BASE_BYTES + needs.resident_bytes).max(PROGRAM_BYTES + needs.peak_bytes);
+    if needed_bytes > node_bytes {
+        return Err(TooLittleMemory::WithTokenizers {
+            node_mib: node_bytes / MIB,
+            needed_mib: needed_bytes.div_ceil(MIB),
+        });
+    }
+    Ok(())
 }
 
 fn configured_bytes(config: &Config) -> u64 {
@@ -172,6 +194,17 @@ fn cgroup_limit(root: &Path, line: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tokenizers_need_memory_beside_the_index_and_while_they_load() {
+        let check = |resident_mib: u64, peak_mib: u64| {
+            let needs = MemoryNeeds { resident_bytes: resident_mib * MIB, peak_bytes: peak_mib * MIB };
+            check_tokenizers(512 * MIB, 300 * MIB, needs)
+        };
+        assert_eq!(check(100, 400), Ok(()));
+        assert_eq!(check(120, 400), Err(TooLittleMemory::WithTokenizers { node_mib: 512, needed_mib: 516 }));
+        assert_eq!(check(100, 500), Err(TooLittleMemory::WithTokenizers { node_mib: 512, needed_mib: 516 }));
+    }
 
     #[test]
     fn too_little_memory_names_the_minimum() {

@@ -1,5 +1,5 @@
-//! The registered engines, as lookups and operators see them. The writer replaces the whole catalog when a registration
-//! changes.
+//! The registered engines, as lookups and operators see them. When a registration changes, the writer publishes a new
+//! catalog, which shares all other engines and needs no sorting.
 //!
 //! A *scope* is a tenant, a model and a hash scheme. Its *reference* is the engine that the others should agree with:
 //! of the active engines with a known block size, the one that registered first.
@@ -8,7 +8,7 @@ use crate::delta::{Heartbeat, TimedStats, Update};
 use crate::engine::{DisplacedEngine, EngineState, EngineStatus, RegisteredEngine, Registration, ReplicaId};
 use crate::fingerprint::HASH_BYTES;
 use arc_swap::{ArcSwap, ArcSwapOption};
-use std::collections::BTreeMap;
+use std::cmp::Ordering;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -29,12 +29,15 @@ pub(crate) struct SharedEngine {
     pub(crate) state: ArcSwap<EngineState>,
     /// Latest heartbeat. The writer never reads it.
     pub(crate) heartbeat: ArcSwapOption<Heartbeat>,
+    /// See [`Registration::counted_bytes`].
+    bytes: u64,
 }
 
 /// The engines of one scope that have the same block size.
+#[derive(Clone)]
 pub(crate) struct SizeGroup {
     pub(crate) block_tokens: u32,
-    /// Sorted by the time of registration. Never empty.
+    /// Sorted by the time of registration, and then by replica. Never empty.
     engines: Vec<Arc<SharedEngine>>,
 }
 
@@ -50,9 +53,10 @@ impl SizeGroup {
 }
 
 /// All registered engines by tenant, model and replica.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct EngineCatalog {
-    by_id: BTreeMap<Arc<ReplicaId>, Arc<SharedEngine>>,
+    /// All engines, sorted by tenant, model and replica.
+    by_id: Vec<Arc<SharedEngine>>,
     /// The engines with a known block size, sorted by scope and then by size.
     size_groups: Vec<SizeGroup>,
     /// All engines, sorted by scope and then by replica.
@@ -76,42 +80,72 @@ pub struct EngineSummary {
 
 impl EngineCatalog {
     pub(crate) fn get(&self, id: &ReplicaId) -> Option<&Arc<SharedEngine>> {
-        self.by_id.get(id)
+        self.by_id.get(self.by_id.binary_search_by(|engine| engine.id().cmp(id)).ok()?)
     }
 
     /// Returns a copy in which these engines are added or replaced.
     pub(crate) fn with(&self, engines: Vec<(RegisteredEngine, EngineState)>) -> Self {
-        let mut by_id = self.by_id.clone();
+        let mut catalog = self.clone();
         for (engine, state) in engines {
-            let id = Arc::new(engine.registration.id.clone());
+            catalog.remove(&engine.registration.id);
+            let bytes = engine.registration.counted_bytes();
             let state = ArcSwap::from_pointee(state);
-            let heartbeat = ArcSwapOption::empty();
-            by_id.insert(id, Arc::new(SharedEngine { engine, state, heartbeat }));
+            catalog.insert(Arc::new(SharedEngine { engine, state, heartbeat: ArcSwapOption::empty(), bytes }));
         }
-        Self::new(by_id)
+        catalog
     }
 
     /// Returns a copy without these engines.
     pub(crate) fn without<'i>(&self, ids: impl Iterator<Item = &'i ReplicaId>) -> Self {
-        let mut by_id = self.by_id.clone();
+        let mut catalog = self.clone();
         for id in ids {
-            by_id.remove(id);
+            catalog.remove(id);
         }
-        Self::new(by_id)
+        catalog
     }
 
-    fn new(by_id: BTreeMap<Arc<ReplicaId>, Arc<SharedEngine>>) -> Self {
-        let size_groups = group_by_size(by_id.values());
-        let mut by_scope: Vec<_> = by_id.values().cloned().collect();
-        // The sort is stable, so the engines of a scope stay sorted by replica.
-        by_scope.sort_by(|a, b| a.scope().cmp(&b.scope()));
-        let bytes = by_id.values().map(|engine| engine.registration().counted_bytes()).sum();
-        Self { by_id, size_groups, by_scope, bytes }
+    /// Adds an engine whose id isn't in the catalog.
+    fn insert(&mut self, new: Arc<SharedEngine>) {
+        self.bytes += new.bytes;
+        if let Some(block_tokens) = new.block_tokens() {
+            match self.find_size_group(new.scope(), block_tokens) {
+                Ok(at) => {
+                    let engines = &mut self.size_groups[at].engines;
+                    engines.insert(engines.partition_point(|other| other.seniority() < new.seniority()), new.clone());
+                }
+                Err(at) => self.size_groups.insert(at, SizeGroup { block_tokens, engines: vec![new.clone()] }),
+            }
+        }
+        self.by_scope.insert(self.position_by_scope(&new), new.clone());
+        self.by_id.insert(self.by_id.partition_point(|other| other.id() < new.id()), new);
+    }
+
+    fn remove(&mut self, id: &ReplicaId) {
+        let Ok(at) = self.by_id.binary_search_by(|engine| engine.id().cmp(id)) else { return };
+        let old = self.by_id.remove(at);
+        self.bytes -= old.bytes;
+        self.by_scope.remove(self.position_by_scope(&old));
+        if let Some(Ok(at)) = old.block_tokens().map(|block_tokens| self.find_size_group(old.scope(), block_tokens)) {
+            let engines = &mut self.size_groups[at].engines;
+            engines.remove(engines.partition_point(|other| other.seniority() < old.seniority()));
+            if engines.is_empty() {
+                self.size_groups.remove(at);
+            }
+        }
+    }
+
+    fn position_by_scope(&self, engine: &SharedEngine) -> usize {
+        self.by_scope.partition_point(|other| (other.scope(), other.id()) < (engine.scope(), engine.id()))
+    }
+
+    /// Returns the position of a group, or else the position at which it belongs.
+    fn find_size_group(&self, scope: ScopeNames<'_>, block_tokens: u32) -> Result<usize, usize> {
+        self.size_groups.binary_search_by(|group| (group.scope(), group.block_tokens).cmp(&(scope, block_tokens)))
     }
 
     /// Memory of a tenant's registrations.
     pub(crate) fn bytes_of(&self, tenant: &str) -> u64 {
-        self.of_tenant(tenant).map(|engine| engine.registration().counted_bytes()).sum()
+        self.of_tenant(tenant).map(|engine| engine.bytes).sum()
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -123,38 +157,27 @@ impl EngineCatalog {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<SharedEngine>> {
-        self.by_id.values()
+        self.by_id.iter()
     }
 
     /// Engines of a tenant, of all models.
     pub(crate) fn of_tenant(&self, tenant: &str) -> impl Iterator<Item = &Arc<SharedEngine>> {
-        self.starting_at(tenant, "").take_while(move |engine| engine.id().tenant == tenant)
+        range_of(&self.by_id, |engine| engine.id().tenant.as_str().cmp(tenant)).iter()
     }
 
     /// Engines of a tenant and model.
     pub(crate) fn of_model(&self, tenant: &str, model: &str) -> impl Iterator<Item = &Arc<SharedEngine>> {
-        let is_of_model = move |id: &ReplicaId| id.tenant == tenant && id.model == model;
-        self.starting_at(tenant, model).take_while(move |engine| is_of_model(engine.id()))
+        range_of(&self.by_id, |engine| (&*engine.id().tenant, &*engine.id().model).cmp(&(tenant, model))).iter()
     }
 
     /// Engines of a scope, sorted by replica.
     pub(crate) fn of_scope(&self, scope: ScopeNames<'_>) -> &[Arc<SharedEngine>] {
-        let start = self.by_scope.partition_point(|engine| engine.scope() < scope);
-        let end = self.by_scope.partition_point(|engine| engine.scope() <= scope);
-        &self.by_scope[start..end]
-    }
-
-    /// Iterates over all engines from this tenant and model on. The empty name sorts first.
-    fn starting_at(&self, tenant: &str, model: &str) -> impl Iterator<Item = &Arc<SharedEngine>> {
-        let first = ReplicaId { tenant: tenant.to_owned(), model: model.to_owned(), replica: String::new() };
-        self.by_id.range(first..).map(|(_, engine)| engine)
+        range_of(&self.by_scope, |engine| engine.scope().cmp(&scope))
     }
 
     /// The groups of a scope, ascending by block size.
     pub(crate) fn size_groups(&self, scope: ScopeNames<'_>) -> &[SizeGroup] {
-        let start = self.size_groups.partition_point(|group| group.scope() < scope);
-        let end = self.size_groups.partition_point(|group| group.scope() <= scope);
-        &self.size_groups[start..end]
+        range_of(&self.size_groups, |group| group.scope().cmp(&scope))
     }
 
     /// Tokens of a block of the scope's reference, if it has one.
@@ -164,7 +187,7 @@ impl EngineCatalog {
 
     fn reference(&self, scope: ScopeNames<'_>) -> Option<&Arc<SharedEngine>> {
         let first_of_each_size = self.size_groups(scope).iter().filter_map(SizeGroup::first_active);
-        first_of_each_size.min_by_key(|shared| (shared.engine.registered_us, shared.id()))
+        first_of_each_size.min_by_key(|shared| shared.seniority())
     }
 
     /// Returns a warning for the producer if the hash length or block size of an update differs from the reference
@@ -228,17 +251,10 @@ impl EngineCatalog {
     }
 }
 
-fn group_by_size<'e>(engines: impl Iterator<Item = &'e Arc<SharedEngine>>) -> Vec<SizeGroup> {
-    let mut groups = BTreeMap::new();
-    for shared in engines {
-        let Some(block_tokens) = shared.block_tokens() else { continue };
-        let empty = SizeGroup { block_tokens, engines: Vec::new() };
-        groups.entry((shared.scope(), block_tokens)).or_insert(empty).engines.push(Arc::clone(shared));
-    }
-    for group in groups.values_mut() {
-        group.engines.sort_by_key(|shared| shared.engine.registered_us);
-    }
-    groups.into_values().collect()
+/// Returns the part of a sorted list for which `compare` returns [`Ordering::Equal`].
+fn range_of<T>(sorted: &[T], compare: impl Fn(&T) -> Ordering) -> &[T] {
+    let rest = &sorted[sorted.partition_point(|item| compare(item).is_lt())..];
+    &rest[..rest.partition_point(|item| compare(item).is_eq())]
 }
 
 /// Returns a warning if an engine has recently displaced another.
@@ -258,6 +274,11 @@ impl SharedEngine {
     fn scope(&self) -> ScopeNames<'_> {
         let Registration { id, info, .. } = self.registration();
         ScopeNames { tenant: &id.tenant, model: &id.model, scheme: &info.scheme }
+    }
+
+    /// Sorts the engine that registered first before the others.
+    fn seniority(&self) -> (u64, &ReplicaId) {
+        (self.engine.registered_us, self.id())
     }
 
     /// Tokens of a block; `None` until the engine has sent an event. The registration stores `None` as 0.

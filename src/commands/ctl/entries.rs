@@ -7,8 +7,10 @@ use prefixd_net::duration::format_duration;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{Entry, ListEntriesRequest};
 use prefixd_proto::json::{hex, tier_name};
+use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
+use std::collections::HashSet;
+use std::hash::{BuildHasher, RandomState};
 use std::process::ExitCode;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -31,10 +33,12 @@ pub(super) struct Entries {
 }
 
 /// The entries that were read.
-#[derive(Default)]
+#[derive(Default, Serialize)]
 struct EntryList {
+    #[serde(serialize_with = "serialize_entries")]
     entries: Vec<Entry>,
     /// True if more entries match than the limit allows.
+    #[serde(rename = "truncated")]
     is_truncated: bool,
 }
 
@@ -47,7 +51,7 @@ impl Entries {
         // The sort is stable, so the blocks of a chain stay together.
         list.entries.sort_by(|a, b| (&a.tenant, &a.model, &a.replica).cmp(&(&b.tenant, &b.model, &b.replica)));
         if args.json {
-            print::line(&to_json(&list));
+            print::text(&to_json(&list)?);
         } else {
             print::text(&to_text(&list));
         }
@@ -63,10 +67,13 @@ impl Entries {
         };
         let mut stream = node.list_entries(request).await?.into_inner();
         let mut list = EntryList::default();
-        let mut seen = BTreeSet::new();
+        // The node repeats the entries that move during the listing.
+        let mut seen = HashSet::new();
+        let hashers = [RandomState::new(), RandomState::new()];
         while let Some(entry) = stream.message().await? {
-            let Entry { tenant, model, replica, hash_scheme, adapter, hash, .. } = entry.clone();
-            if !seen.insert((hash, tenant, model, replica, hash_scheme, adapter)) {
+            let Entry { tenant, model, replica, hash_scheme, adapter, hash, .. } = &entry;
+            let key = (hash, tenant, model, replica, hash_scheme, adapter);
+            if !seen.insert(hashers.each_ref().map(|hasher| hasher.hash_one(key))) {
                 continue;
             }
             if list.entries.len() == self.limit {
@@ -105,9 +112,13 @@ fn to_text(list: &EntryList) -> String {
     text
 }
 
-fn to_json(list: &EntryList) -> String {
-    let entries: Vec<Value> = list.entries.iter().map(entry_json).collect();
-    print::pretty_json(&json!({"entries": entries, "truncated": list.is_truncated}))
+fn to_json(list: &EntryList) -> Result<String> {
+    Ok(serde_json::to_string_pretty(list)? + "\n")
+}
+
+/// Converts one entry at a time, because a JSON value takes ten times the memory of its entry.
+fn serialize_entries<S: Serializer>(entries: &[Entry], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(entries.iter().map(entry_json))
 }
 
 fn entry_json(entry: &Entry) -> Value {

@@ -184,6 +184,16 @@ soak *REQUESTS:
 scale *ARGS:
     benches/scale/run.sh {{ ARGS }}
 
+# Measure the CPU time of every client, call, endpoint and command
+[group('measure')]
+interfaces *ARGS:
+    benches/interfaces/run.sh {{ ARGS }}
+
+# Compare the index's CPU time for a block with that of Dynamo's and SMG's indexers
+[group('measure')]
+indexers *ARGS:
+    cargo run --release --manifest-path benches/indexers/Cargo.toml -- {{ ARGS }}
+
 # Run the queries of the index's dashboard on a real Prometheus
 [group('measure')]
 dashboard *ARGS:

@@ -1,0 +1,81 @@
+//! Prints the CPU time in which one thread stores a block and removes another, for prefixd's index and for the published
+//! indexers of Dynamo and SMG. They take turns on the same traffic, so a busy machine slows them alike.
+//!
+//! The argument is the limit of prefixd's index, as a multiple of the ten million blocks that the engines hold. The lower
+//! it is, the more often the sidecars repeat the prompts in use.
+
+mod ours;
+mod peers;
+mod traffic;
+
+use cpu_time::ThreadTime;
+use std::error::Error;
+use std::time::Duration;
+use traffic::{DECODING, ENGINE_BLOCKS, ENGINES, Fleet, PREFILLS, Run, Tick, Traffic};
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Ticks that an indexer plays before the next one takes over.
+const TURN_TICKS: usize = 10;
+const DEFAULT_ROOM: f64 = 1.25;
+/// Blocks that are stored before the measurement, as a multiple of the engines' blocks.
+const WARM_UP: f64 = 1.15;
+
+trait Indexer {
+    /// Applies the changes of all engines, and returns the CPU time without that for preparing the input.
+    fn play(&mut self, tick: &Tick) -> Duration;
+
+    /// Returns the leading blocks of a prompt that a lookup finds on an engine.
+    fn depth(&self, engine: usize, prompt: &Run) -> u32;
+}
+
+fn timed(work: impl FnOnce()) -> Duration {
+    let started = ThreadTime::now();
+    work();
+    started.elapsed()
+}
+
+/// Prints the row of one kind of traffic.
+fn measure(name: &str, traffic: Traffic, room: f64) {
+    let capacity = (ENGINES as u64 * ENGINE_BLOCKS) as f64;
+    let max_entries = (room * capacity) as u64;
+    let mut fleet = Fleet::new(traffic, max_entries);
+    let mut indexers: [Box<dyn Indexer>; 3] =
+        [Box::new(ours::Ours::new(max_entries)), Box::new(peers::Dynamo::new()), Box::new(peers::Smg::new())];
+    let mut times = [Duration::ZERO; 3];
+    let (mut stored, mut reported) = (0, 0);
+    // A whole period is measured, because the repetitions come at its beginning.
+    while stored < fleet.period_blocks() {
+        let stored_before = fleet.stored;
+        let is_measured = stored_before as f64 >= WARM_UP * capacity;
+        let ticks: Vec<Tick> = (0..TURN_TICKS).map(|_| fleet.tick()).collect();
+        for (indexer, total) in indexers.iter_mut().zip(&mut times) {
+            let time: Duration = ticks.iter().map(|tick| indexer.play(tick)).sum();
+            if is_measured {
+                *total += time;
+            }
+        }
+        if is_measured {
+            stored += fleet.stored - stored_before;
+            let runs = ticks.iter().flat_map(|tick| &tick.engines).flat_map(|changes| &changes.reported);
+            reported += runs.map(|run| run.depths.len()).sum::<usize>();
+        }
+    }
+    for (engine, prompt) in fleet.samples().iter().enumerate() {
+        assert!(
+            indexers.iter().all(|indexer| indexer.depth(engine, prompt) == prompt.depths.end),
+            "a prompt is missing"
+        );
+    }
+    let [ours, dynamo, smg] = times.map(|time| time.as_nanos() / u128::from(stored));
+    println!("| {name} | {:.1} | {ours} | {dynamo} | {smg} |", reported as f64 / stored as f64);
+}
+
+fn main() -> Result<(), Box<dyn Error>> {
+    let room = std::env::args().nth(1).map_or(Ok(DEFAULT_ROOM), |text| text.parse())?;
+    println!("| time for a block, ns | reports of each block | prefixd | Dynamo | SMG |\n|---|---|---|---|---|");
+    measure("long prefills", PREFILLS, room);
+    measure("512 answers decoded at once", DECODING, room);
+    Ok(())
+}

@@ -70,6 +70,8 @@ tenantTokensSecret: ""
 # Number of nodes. Lower it by two at a time, apart from other changes, and not below three: README.md,
 # "Scale the nodes".
 replicas: 3
+# Upgrades even if a pod is down, and the rollout would stop writes while it replaces another pod.
+allowQuorumLoss: false
 # The index takes up to 40% of the memory limit (docs/size-a-cluster.md), so the memory request defaults to the limit.
 # There is no CPU limit, since a throttled leader misses heartbeats.
 resources:

@@ -314,6 +314,17 @@ class Story:
             run(self.args.power, "start-node", machine.removeprefix("node"))
             wait_until("three voters", self.is_healthy, 300)
 
+    def upgrade_beside_a_lost_pod(self):
+        upgrade = "helm upgrade prefixd deploy/statefulset --reset-then-reuse-values --dry-run=server"
+        machine = of_nodes("spec.nodeName")[0]
+        with self.step("refuse an upgrade while the first pod is down"):
+            kubectl(f"cordon {machine}")
+            kubectl("delete pod prefixd-0")
+            assert "prefixd-0 isn't ready" in self.shell(f"{upgrade} 2>&1 || true")
+            self.shell(f"{upgrade} --set allowQuorumLoss=true")
+            kubectl(f"uncordon {machine}")
+            wait_until("three voters", self.is_healthy)
+
     def restore_index(self):
         later = "--tenant later --blocks 0b01 --block-tokens 64"
         with self.step("back up the index, and restore it"), self.counted_calls():
@@ -509,7 +520,8 @@ class Story:
         self.runbook("Uninstall")
 
 
-SHORT = [Story.install_index, Story.admit_namespace, Story.restore_index, Story.damage_log, Story.add_router, Story.uninstall]
+SHORT = [Story.install_index, Story.admit_namespace, Story.restore_index, Story.upgrade_beside_a_lost_pod,
+         Story.damage_log, Story.add_router, Story.uninstall]
 WITHOUT_RELEASE = [Story.apply_index, Story.admit_namespace, Story.restore_index, Story.scheduled_backup, Story.new_ca, Story.recover,
                    Story.lose_disk, Story.scale_nodes, Story.undo_scale_down]
 ALL = [Story.install_index, Story.admit_namespace, Story.lose_leader, Story.restore_index, Story.add_router, Story.start_load,

@@ -34,3 +34,25 @@
 {{- fail (printf "the pending claim %s can't change to the storage class %s. Uninstall the release, delete the pending claims, and install again" .metadata.name $class) }}
 {{- end }}
 {{- end }}
+
+{{- /* A rollout deletes the last pod first, even while an earlier pod is down. */}}
+{{- $ready := 0 }}
+{{- $down := "" }}
+{{- $isDownBeforeReady := false }}
+{{- range until (int $running) }}
+{{- $pod := printf "%s-%d" $name . }}
+{{- $isReady := false }}
+{{- range lookup "v1" "Pod" $.Release.Namespace $pod | dig "status" "conditions" list }}
+{{- $isReady = or $isReady (and (eq .type "Ready") (eq .status "True")) }}
+{{- end }}
+{{- if $isReady }}
+{{- $ready = add1 $ready }}
+{{- $isDownBeforeReady = ne $down "" }}
+{{- else }}
+{{- $down = $down | default $pod }}
+{{- end }}
+{{- end }}
+{{- $isBareQuorum := eq (int $ready) (int (add1 (div $running 2))) }}
+{{- if and $isDownBeforeReady $isBareQuorum (not .Values.allowQuorumLoss) }}
+{{- fail (printf "%s isn't ready, so replacing another pod would stop writes. Wait for it, or set allowQuorumLoss=true" $down) }}
+{{- end }}

@@ -13,7 +13,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"prefixd.invalid/client/gateway"
+	"prefixd.invalid/client/gatewaypb"
 )
 
 var (
@@ -29,7 +29,7 @@ var (
 // It isn't safe for concurrent use.
 type ChosenRequest struct {
 	// Engine has the replica id, URL and headers of the engine. It is nil if there is no engine for the request.
-	Engine *gateway.Engine
+	Engine *gatewaypb.Engine
 	// Reason says why the engine was chosen, or why there is none. It begins with "fallback" unless a node has decided.
 	Reason string
 	// PromptTokens is the length of the prompt; 0 unless a node has chosen.
@@ -44,7 +44,7 @@ type ChosenRequest struct {
 
 	client *Client
 	// request is a copy of the caller's request. Its excluded engines include those that have failed it.
-	request *gateway.ChooseRequest
+	request *gatewaypb.ChooseRequest
 	model   modelKey
 	isRetry bool
 	// While the request is open, it counts either on a node or in the fallback's chooser.
@@ -59,7 +59,7 @@ type ChosenRequest struct {
 //
 // If the nodes can't choose before the context ends, the client chooses among the last known engines of the model, or
 // else among AllowedEngines. If there are none either, or if the nodes rule out all engines, the result's Engine is nil.
-func (c *Client) Choose(ctx context.Context, request *gateway.ChooseRequest) *ChosenRequest {
+func (c *Client) Choose(ctx context.Context, request *gatewaypb.ChooseRequest) *ChosenRequest {
 	own := shallowCopy(request)
 	chosen := &ChosenRequest{client: c, request: own, model: newModelKey(own)}
 	chosen.choose(ctx)
@@ -72,7 +72,7 @@ func (r *ChosenRequest) FirstToken() {
 		return
 	}
 	r.hasFirstToken = true
-	r.report(gateway.Progress_FIRST_TOKEN, 0)
+	r.report(gatewaypb.Progress_FIRST_TOKEN, 0)
 	if r.inFlight != nil {
 		r.inFlight.FirstToken()
 	}
@@ -80,19 +80,19 @@ func (r *ChosenRequest) FirstToken() {
 
 // Complete reports that the engine has sent the whole response.
 func (r *ChosenRequest) Complete() {
-	r.end(gateway.Progress_COMPLETED, 0)
+	r.end(gatewaypb.Progress_COMPLETED, 0)
 }
 
 // Close reports the request as cancelled, unless it has ended already.
 func (r *ChosenRequest) Close() {
-	r.end(gateway.Progress_CANCELLED, 0)
+	r.end(gatewaypb.Progress_CANCELLED, 0)
 }
 
 // Fail reports that the engine has failed, with its HTTP status, or with 0 if it sent none. After 0 or a 5xx, all
 // requests of this client avoid the engine for 10 seconds. After a retry, the only 5xx with this effect are 502, 503
 // and 504, because the request itself may cause the others.
 func (r *ChosenRequest) Fail(httpStatus int) {
-	if r.Engine == nil || !r.end(gateway.Progress_FAILED, httpStatus) {
+	if r.Engine == nil || !r.end(gatewaypb.Progress_FAILED, httpStatus) {
 		return
 	}
 	if slices.Contains(unreachableStatuses, httpStatus) || (httpStatus >= 500 && !r.isRetry) {
@@ -118,7 +118,7 @@ func (r *ChosenRequest) Retry(ctx context.Context, httpStatus int) bool {
 }
 
 // end ends the request. It returns false if the request wasn't open.
-func (r *ChosenRequest) end(event gateway.Progress_Event, httpStatus int) bool {
+func (r *ChosenRequest) end(event gatewaypb.Progress_Event, httpStatus int) bool {
 	wasOpen := r.progress != nil || r.inFlight != nil
 	r.report(event, httpStatus)
 	if r.inFlight != nil {
@@ -128,9 +128,9 @@ func (r *ChosenRequest) end(event gateway.Progress_Event, httpStatus int) bool {
 	return wasOpen
 }
 
-func (r *ChosenRequest) report(event gateway.Progress_Event, httpStatus int) {
+func (r *ChosenRequest) report(event gatewaypb.Progress_Event, httpStatus int) {
 	if r.progress != nil {
-		r.progress.push(&gateway.Progress{
+		r.progress.push(&gatewaypb.Progress{
 			RequestId: r.requestID, Event: event, Status: uint32(httpStatus), ResponseId: r.ResponseID,
 		})
 	}
@@ -182,9 +182,9 @@ func classifyChooseError(err error) (code codes.Code, isOutage bool) {
 }
 
 // askNodes calls Choose with a new request id, which all attempts share, and adopts the answer.
-func (r *ChosenRequest) askNodes(ctx context.Context, request *gateway.ChooseRequest, failed []string) error {
+func (r *ChosenRequest) askNodes(ctx context.Context, request *gatewaypb.ChooseRequest, failed []string) error {
 	type nodeAnswer struct {
-		response *gateway.ChooseResponse
+		response *gatewaypb.ChooseResponse
 		node     *node
 	}
 	c := r.client
@@ -223,8 +223,8 @@ func (r *ChosenRequest) fallBack(failed []string, cause string) bool {
 }
 
 // shallowCopy copies the fields that callers set. The copy shares the prompt, but has its own lists of engines.
-func shallowCopy(request *gateway.ChooseRequest) *gateway.ChooseRequest {
-	return &gateway.ChooseRequest{
+func shallowCopy(request *gatewaypb.ChooseRequest) *gatewaypb.ChooseRequest {
+	return &gatewaypb.ChooseRequest{
 		TenantId:        request.GetTenantId(),
 		Path:            request.GetPath(),
 		Body:            request.GetBody(),

@@ -9,27 +9,27 @@ import (
 
 	"google.golang.org/grpc/codes"
 
-	"prefixd.invalid/client/gateway"
+	"prefixd.invalid/client/gatewaypb"
 )
 
 // The calls to nodes are tested for all clients in tests/clients.
 
-func chat(model, messages string) *gateway.ChooseRequest {
-	return &gateway.ChooseRequest{Body: fmt.Appendf(nil, `{"messages":[%s],"model":"%s"}`, messages, model)}
+func chat(model, messages string) *gatewaypb.ChooseRequest {
+	return &gatewaypb.ChooseRequest{Body: fmt.Appendf(nil, `{"messages":[%s],"model":"%s"}`, messages, model)}
 }
 
 // learn records that a model has the engines e0 to e3.
 func learn(f *fallback, model string, now time.Time) {
-	response := &gateway.ChooseResponse{EnginesVersion: 7}
+	response := &gatewaypb.ChooseResponse{EnginesVersion: 7}
 	for i := range 4 {
-		engine := &gateway.Engine{ReplicaId: fmt.Sprint("e", i), Url: fmt.Sprint("http://host:", i)}
+		engine := &gatewaypb.Engine{ReplicaId: fmt.Sprint("e", i), Url: fmt.Sprint("http://host:", i)}
 		response.Engines = append(response.Engines, engine)
 	}
 	f.recordAnswer(modelKey{model: model}, response, now)
 }
 
 // chosenURL returns the engine of a request that ends at once.
-func chosenURL(f *fallback, request *gateway.ChooseRequest, failed ...string) string {
+func chosenURL(f *fallback, request *gatewaypb.ChooseRequest, failed ...string) string {
 	engine, inFlight := f.choose(newModelKey(request), request, failed)
 	if inFlight != nil {
 		inFlight.Finish()
@@ -131,7 +131,7 @@ func TestAFullQueueDropsEventsButClosesTheirRequests(t *testing.T) {
 	queue := newProgressQueue()
 	for id := range uint64(2 * maxQueuedEvents) {
 		queue.add(id, "a")
-		queue.push(&gateway.Progress{RequestId: id, Event: gateway.Progress_COMPLETED})
+		queue.push(&gatewaypb.Progress{RequestId: id, Event: gatewaypb.Progress_COMPLETED})
 	}
 	if calls := queue.take(true); len(calls) != maxQueuedEvents/maxEventsPerCall || !queue.stopIfIdle() {
 		t.Errorf("%d calls, and %d open requests", len(calls), len(queue.open))
@@ -146,7 +146,7 @@ func TestACallerThatGivesUpBlamesNeitherTheNodesNorTheEngine(t *testing.T) {
 	defer client.Close()
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	request := client.Choose(ctx, &gateway.ChooseRequest{AllowedEngines: []string{"e0", "e1"}})
+	request := client.Choose(ctx, &gatewaypb.ChooseRequest{AllowedEngines: []string{"e0", "e1"}})
 	if request.Engine == nil || request.Retry(ctx, 0) {
 		t.Errorf("the request is %+v", request)
 	}
@@ -158,13 +158,13 @@ func TestACallerThatGivesUpBlamesNeitherTheNodesNorTheEngine(t *testing.T) {
 func TestAResponseIDEndsTheDelayOfItsBatch(t *testing.T) {
 	queue := newProgressQueue()
 	queue.add(1, "a")
-	queue.push(&gateway.Progress{RequestId: 1, Event: gateway.Progress_FIRST_TOKEN})
+	queue.push(&gatewaypb.Progress{RequestId: 1, Event: gatewaypb.Progress_FIRST_TOKEN})
 	began := time.Now()
 	queue.collect(progressDelay)
 	if waited := time.Since(began); waited < progressDelay {
 		t.Errorf("an ordinary event waited only %v", waited)
 	}
-	go queue.push(&gateway.Progress{RequestId: 1, Event: gateway.Progress_COMPLETED, ResponseId: "resp_1"})
+	go queue.push(&gatewaypb.Progress{RequestId: 1, Event: gatewaypb.Progress_COMPLETED, ResponseId: "resp_1"})
 	queue.collect(time.Minute)
 	if waited := time.Since(began); waited >= time.Minute {
 		t.Errorf("a response id waited %v", waited)
@@ -176,12 +176,12 @@ func TestAnEmptyClusterLeavesTheEnginesForAMinuteAfterTheirLastListing(t *testin
 	key, start := modelKey{model: "a"}, time.Now()
 	learn(f, "a", start)
 	confirmed := start.Add(time.Hour)
-	f.recordAnswer(key, &gateway.ChooseResponse{EnginesVersion: 7}, confirmed)
-	f.recordAnswer(key, &gateway.ChooseResponse{Reason: "no_engine"}, confirmed.Add(emptyClusterGrace/2))
+	f.recordAnswer(key, &gatewaypb.ChooseResponse{EnginesVersion: 7}, confirmed)
+	f.recordAnswer(key, &gatewaypb.ChooseResponse{Reason: "no_engine"}, confirmed.Add(emptyClusterGrace/2))
 	if chosenURL(f, chat("a", "")) == "" {
 		t.Error("the engines were forgotten too early")
 	}
-	f.recordAnswer(key, &gateway.ChooseResponse{Reason: "no_engine"}, confirmed.Add(emptyClusterGrace))
+	f.recordAnswer(key, &gatewaypb.ChooseResponse{Reason: "no_engine"}, confirmed.Add(emptyClusterGrace))
 	if url := chosenURL(f, chat("a", "")); url != "" {
 		t.Errorf("chose %q", url)
 	}
@@ -190,7 +190,7 @@ func TestAnEmptyClusterLeavesTheEnginesForAMinuteAfterTheirLastListing(t *testin
 func TestAnUnknownModelLosesItsEngines(t *testing.T) {
 	f := newFallback()
 	learn(f, "a", time.Now())
-	f.recordAnswer(modelKey{model: "a"}, &gateway.ChooseResponse{Reason: "unknown_model"}, time.Now())
+	f.recordAnswer(modelKey{model: "a"}, &gatewaypb.ChooseResponse{Reason: "unknown_model"}, time.Now())
 	if url := chosenURL(f, chat("a", "")); url != "" {
 		t.Errorf("chose %q", url)
 	}

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	prefixd "prefixd.invalid/client"
-	"prefixd.invalid/client/gateway"
+	"prefixd.invalid/client/gatewaypb"
 	"prefixd.invalid/client/inferencecache"
 )
 
@@ -63,13 +63,13 @@ func ExampleClient_Choose() {
 	if err := reporter.Flush(ctx); err != nil {
 		log.Fatal(err)
 	}
-	send := func(engine *gateway.Engine, body []byte) int {
+	send := func(engine *gatewaypb.Engine, body []byte) int {
 		fmt.Println("send the request to", engine.ReplicaId)
 		return http.StatusOK
 	}
 	body := []byte(`{"model": "gemma", "messages": [{"role": "user", "content": "Hello"}]}`)
 
-	request := client.Choose(ctx, &gateway.ChooseRequest{TenantId: "default", Path: "/v1/chat/completions", Body: body})
+	request := client.Choose(ctx, &gatewaypb.ChooseRequest{TenantId: "default", Path: "/v1/chat/completions", Body: body})
 	defer request.Close()
 	for request.Engine != nil {
 		// send is your HTTP call to Engine.Url, with Engine.Headers. It returns the status, or 0 without a response.

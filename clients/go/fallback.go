@@ -13,7 +13,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
-	"prefixd.invalid/client/gateway"
+	"prefixd.invalid/client/gatewaypb"
 	"prefixd.invalid/client/inferencecache"
 )
 
@@ -34,7 +34,7 @@ const (
 // modelKey identifies the engines that can serve a request.
 type modelKey struct{ tenant, pool, model string }
 
-func newModelKey(request *gateway.ChooseRequest) modelKey {
+func newModelKey(request *gatewaypb.ChooseRequest) modelKey {
 	key := modelKey{request.TenantId, request.Pool, request.Model}
 	if key.model == "" {
 		key.model = modelOfBody(request.Body)
@@ -60,7 +60,7 @@ type fallback struct {
 
 type knownEngines struct {
 	version uint64
-	engines []*gateway.Engine
+	engines []*gatewaypb.Engine
 	chooser *EngineChooser
 	usedAt  time.Time
 	// listedAt is the time of the last answer that had this list or its version.
@@ -91,7 +91,7 @@ func (f *fallback) enginesVersion(key modelKey, now time.Time) uint64 {
 }
 
 // recordAnswer records the answer of a node, and keeps, confirms or forgets the model's engines.
-func (f *fallback) recordAnswer(key modelKey, response *gateway.ChooseResponse, now time.Time) {
+func (f *fallback) recordAnswer(key modelKey, response *gatewaypb.ChooseResponse, now time.Time) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.nextProbe = time.Time{}
@@ -128,7 +128,7 @@ func (f *fallback) preferredNode(key modelKey) *node {
 }
 
 // recordPreference records whether the node of a response asks for the next call for a known model.
-func (f *fallback) recordPreference(key modelKey, response *gateway.ChooseResponse, answering *node) {
+func (f *fallback) recordPreference(key modelKey, response *gatewaypb.ChooseResponse, answering *node) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if !response.PreferThisNode {
@@ -199,7 +199,7 @@ func (f *fallback) failedEngines(tenant string, now time.Time) []string {
 
 // choose chooses among the known engines, or else among the request's allowed engines. A failed engine is chosen only
 // if no other is left. Both results are nil if there is no engine.
-func (f *fallback) choose(key modelKey, request *gateway.ChooseRequest, failed []string) (*gateway.Engine, *InFlightRequest) {
+func (f *fallback) choose(key modelKey, request *gatewaypb.ChooseRequest, failed []string) (*gatewaypb.Engine, *InFlightRequest) {
 	start := conversationStart(request.Body)
 	conversation := xxh3.Hash(start)
 	f.mu.Lock()
@@ -227,8 +227,8 @@ func (f *fallback) choose(key modelKey, request *gateway.ChooseRequest, failed [
 }
 
 // allowedEngines returns the known engines that are allowed. If there are none, the allowed names are the engines.
-func allowedEngines(known []*gateway.Engine, allowed []string) []*gateway.Engine {
-	var engines []*gateway.Engine
+func allowedEngines(known []*gatewaypb.Engine, allowed []string) []*gatewaypb.Engine {
+	var engines []*gatewaypb.Engine
 	for _, engine := range known {
 		if len(allowed) == 0 || isListed(engine, allowed) {
 			engines = append(engines, engine)
@@ -236,14 +236,14 @@ func allowedEngines(known []*gateway.Engine, allowed []string) []*gateway.Engine
 	}
 	if len(engines) == 0 {
 		for _, name := range allowed {
-			engines = append(engines, &gateway.Engine{ReplicaId: name, Url: urlOfName(name)})
+			engines = append(engines, &gatewaypb.Engine{ReplicaId: name, Url: urlOfName(name)})
 		}
 	}
 	return engines
 }
 
-func withoutEngines(engines []*gateway.Engine, names []string) []*gateway.Engine {
-	return slices.DeleteFunc(slices.Clone(engines), func(engine *gateway.Engine) bool { return isListed(engine, names) })
+func withoutEngines(engines []*gatewaypb.Engine, names []string) []*gatewaypb.Engine {
+	return slices.DeleteFunc(slices.Clone(engines), func(engine *gatewaypb.Engine) bool { return isListed(engine, names) })
 }
 
 // urlOfName returns the URL of an engine that is named by a URL or as HOST:PORT. It is empty for any other name.
@@ -259,7 +259,7 @@ func urlOfName(name string) string {
 }
 
 // isListed returns true if one of the names is the engine's replica id, URL or HOST:PORT.
-func isListed(engine *gateway.Engine, names []string) bool {
+func isListed(engine *gatewaypb.Engine, names []string) bool {
 	address := hostAndPort(engine.Url)
 	return slices.ContainsFunc(names, func(name string) bool {
 		return name == engine.ReplicaId || (address != "" && hostAndPort(name) == address)

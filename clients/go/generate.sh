@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Writes the packages inferencecache, engine and gateway from the .proto files. Needs Go and Python with venv.
+# Writes the packages inferencecache, engine and gatewaypb from the .proto files. Needs Go and Python with venv.
 set -euo pipefail
 cd "$(dirname "$0")"
 
@@ -12,7 +12,7 @@ python3 -m venv "$tools/python"
 
 module=prefixd.invalid/client
 options=module=$module,Mprefixd/engine/v1/engine.proto=$module/engine
-options+=,Mprefixd/gateway/v1/gateway.proto=$module/gateway
+options+=,Mprefixd/gateway/v1/gateway.proto=$module/gatewaypb
 PATH=$tools:$PATH "$tools/python/bin/python" -m grpc_tools.protoc --proto_path=../../proto/proto \
     --go_out=. --go_opt="$options" --go-grpc_out=. --go-grpc_opt="$options" \
     inferencecache/v1alpha1/inferencecache.proto prefixd/engine/v1/engine.proto prefixd/gateway/v1/gateway.proto

@@ -20,7 +20,7 @@ import (
 	"google.golang.org/grpc/resolver/manual"
 
 	"prefixd.invalid/client/engine"
-	"prefixd.invalid/client/gateway"
+	"prefixd.invalid/client/gatewaypb"
 	"prefixd.invalid/client/inferencecache"
 )
 
@@ -73,7 +73,7 @@ type node struct {
 	connection *grpc.ClientConn
 	cache      inferencecache.InferenceCacheClient
 	engines    engine.EngineReportsClient
-	gateway    gateway.GatewayClient
+	gateway    gatewaypb.GatewayClient
 	// progress has the requests whose engines this node has chosen.
 	progress *progressQueue
 }
@@ -85,7 +85,7 @@ func newNodeSet(config *Config) (*nodeSet, error) {
 		s.health[kind] = newNodeHealth(kind)
 	}
 	for _, name := range config.Servers {
-		if err := s.addServer(name); err != nil {
+		if err := s.addServer(strings.TrimSpace(name)); err != nil {
 			s.close()
 			return nil, &ConfigError{Server: name, Reason: err.Error()}
 		}
@@ -237,6 +237,8 @@ func newNode(name, address string, config *Config) (*node, error) {
 		grpc.WithKeepaliveParams(pings),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(config.MaxResponseBytes)),
 		grpc.WithDisableServiceConfig(),
+		// HTTPS_PROXY is meant for the internet. A dialer in DialOptions can use a proxy.
+		grpc.WithNoProxy(),
 	}
 	if token := strings.TrimSpace(config.Token); token != "" {
 		options = append(options, grpc.WithPerRPCCredentials(bearerToken(token)))
@@ -260,7 +262,7 @@ func newNode(name, address string, config *Config) (*node, error) {
 		connection: connection,
 		cache:      inferencecache.NewInferenceCacheClient(connection),
 		engines:    engine.NewEngineReportsClient(connection),
-		gateway:    gateway.NewGatewayClient(connection),
+		gateway:    gatewaypb.NewGatewayClient(connection),
 		progress:   newProgressQueue(),
 	}, nil
 }

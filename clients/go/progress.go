@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"prefixd.invalid/client/gateway"
+	"prefixd.invalid/client/gatewaypb"
 )
 
 const (
@@ -32,7 +32,7 @@ type progressQueue struct {
 	// open has the tenant of each open request.
 	open map[uint64]string
 	// queued has the events of each tenant, oldest first.
-	queued      map[string][]*gateway.Progress
+	queued      map[string][]*gatewaypb.Progress
 	queuedCount int
 	hasSender   bool
 }
@@ -42,7 +42,7 @@ func newProgressQueue() *progressQueue {
 		changed: make(chan struct{}, 1),
 		urgent:  make(chan struct{}, 1),
 		open:    map[uint64]string{},
-		queued:  map[string][]*gateway.Progress{},
+		queued:  map[string][]*gatewaypb.Progress{},
 	}
 }
 
@@ -57,11 +57,11 @@ func (q *progressQueue) add(requestID uint64, tenant string) bool {
 }
 
 // push queues an event of an open request. An end closes the request, even if the queue is full.
-func (q *progressQueue) push(progress *gateway.Progress) {
+func (q *progressQueue) push(progress *gatewaypb.Progress) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	tenant, isOpen := q.open[progress.RequestId]
-	if progress.Event != gateway.Progress_FIRST_TOKEN {
+	if progress.Event != gatewaypb.Progress_FIRST_TOKEN {
 		delete(q.open, progress.RequestId)
 	}
 	if isOpen && q.queuedCount < maxQueuedEvents {
@@ -91,18 +91,18 @@ func (q *progressQueue) collect(delay time.Duration) {
 }
 
 // take removes the queued events, and returns them as calls. listsOpen adds RUNNING for each open request.
-func (q *progressQueue) take(listsOpen bool) []*gateway.ReportProgressRequest {
+func (q *progressQueue) take(listsOpen bool) []*gatewaypb.ReportProgressRequest {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if listsOpen {
 		for id, tenant := range q.open {
-			q.queued[tenant] = append(q.queued[tenant], &gateway.Progress{RequestId: id, Event: gateway.Progress_RUNNING})
+			q.queued[tenant] = append(q.queued[tenant], &gatewaypb.Progress{RequestId: id, Event: gatewaypb.Progress_RUNNING})
 		}
 	}
-	var calls []*gateway.ReportProgressRequest
+	var calls []*gatewaypb.ReportProgressRequest
 	for tenant, events := range q.queued {
 		for batch := range slices.Chunk(events, maxEventsPerCall) {
-			calls = append(calls, &gateway.ReportProgressRequest{TenantId: tenant, Progress: batch})
+			calls = append(calls, &gatewaypb.ReportProgressRequest{TenantId: tenant, Progress: batch})
 		}
 	}
 	clear(q.queued)

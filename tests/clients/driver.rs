@@ -3,6 +3,7 @@
 use prefixd_harness::addresses::AddressRange;
 use prefixd_harness::cluster::{Cluster, WAIT_LIMIT};
 use serde_json::{Value, json};
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::OnceLock;
@@ -84,7 +85,11 @@ impl Driver {
     pub async fn start(language: Language, servers: &[String], block_tokens: u32) -> Self {
         let command = language.command();
         let (file, arguments) = command.split_first().unwrap();
+        // It accepts connections, and never answers.
+        static PROXY: OnceLock<TcpListener> = OnceLock::new();
+        let proxy = PROXY.get_or_init(|| TcpListener::bind("127.0.0.1:0").unwrap()).local_addr().unwrap();
         let mut process = Command::new(file)
+            .envs(["HTTPS_PROXY", "https_proxy"].map(|name| (name, format!("http://{proxy}"))))
             .args(arguments)
             .args(matches!(language, Language::PythonAsync).then_some("asyncio"))
             .stdin(Stdio::piped())

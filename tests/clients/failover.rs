@@ -45,6 +45,15 @@ async fn publish(driver: &mut Driver) {
     driver.expect(json!({"op": "publish", "replica": "r1"}), json!({"ok": true})).await;
 }
 
+/// The address has spaces, as after splitting "a, b". Its host leads to loopback, but isn't exempt from proxies.
+pub async fn an_address_is_trimmed_and_dialed_directly(languages: &[Language]) {
+    let node = FakeNode::start(Behavior::Healthy).await;
+    let servers = [format!(" {}\n", node.address.replace("127.0.0.1", "0.0.0.0"))];
+    for mut driver in Driver::start_all(languages, &servers, BLOCK_TOKENS).await {
+        driver.wait(lookup(), answer_of(&node)).await;
+    }
+}
+
 pub async fn lookups_leave_bad_nodes_and_return(languages: &[Language]) {
     let behaviors = [Behavior::Stale(u64::MAX), Behavior::Silent, Behavior::Healthy];
     with_nodes(languages, behaviors, async |driver, nodes| {

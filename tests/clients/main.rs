@@ -39,6 +39,7 @@ macro_rules! cases {
             cases!($(#[$attribute])* events::events_arrive_once_and_in_order_while_nodes_fail, $languages);
             cases!($(#[$attribute])* failover::a_lookup_on_several_nodes_counts_once, $languages);
             cases!($(#[$attribute])* failover::a_silent_node_stalls_a_producer_once, $languages);
+            cases!($(#[$attribute])* failover::an_address_is_trimmed_and_dialed_directly, $languages);
             cases!($(#[$attribute])* failover::calls_survive_goaway, $languages);
             cases!($(#[$attribute])* failover::calls_survive_the_death_of_a_node_behind_a_proxy, $languages);
             cases!($(#[$attribute])* failover::lookups_leave_bad_nodes_and_return, $languages);

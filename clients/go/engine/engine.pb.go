@@ -484,8 +484,11 @@ type HeartbeatRequest struct {
 	Counters *CacheCounters `protobuf:"bytes,13,opt,name=counters,proto3" json:"counters,omitempty"`
 	// True if the model is hybrid, but the producer reports no resume points, so that matches can be too long.
 	IgnoresResumePoints bool `protobuf:"varint,14,opt,name=ignores_resume_points,json=ignoresResumePoints,proto3" json:"ignores_resume_points,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// Further names under which the engine serves the model. Lookups and choices with such a name find the replica. Only
+	// the first 16 names count.
+	OtherModelNames []string `protobuf:"bytes,15,rep,name=other_model_names,json=otherModelNames,proto3" json:"other_model_names,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *HeartbeatRequest) Reset() {
@@ -616,6 +619,13 @@ func (x *HeartbeatRequest) GetIgnoresResumePoints() bool {
 	return false
 }
 
+func (x *HeartbeatRequest) GetOtherModelNames() []string {
+	if x != nil {
+		return x.OtherModelNames
+	}
+	return nil
+}
+
 // Totals of an engine since any fixed time, such as its start. Nodes use only the increases.
 type CacheCounters struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -626,7 +636,9 @@ type CacheCounters struct {
 	// The part of found_tokens from tiers whose blocks the producer may not report, such as a shared store.
 	UnreportedTokens uint64 `protobuf:"varint,3,opt,name=unreported_tokens,json=unreportedTokens,proto3" json:"unreported_tokens,omitempty"`
 	// Time since the totals began, if it is known. With it, nodes recognize a restart that no heartbeat has shown.
-	AgeMs         *uint64 `protobuf:"varint,4,opt,name=age_ms,json=ageMs,proto3,oneof" json:"age_ms,omitempty"`
+	AgeMs *uint64 `protobuf:"varint,4,opt,name=age_ms,json=ageMs,proto3,oneof" json:"age_ms,omitempty"`
+	// Time since the producer began to read the totals, if it is known. With it, nodes know that a pause has lost nothing.
+	ProducerAgeMs *uint64 `protobuf:"varint,5,opt,name=producer_age_ms,json=producerAgeMs,proto3,oneof" json:"producer_age_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -685,6 +697,13 @@ func (x *CacheCounters) GetUnreportedTokens() uint64 {
 func (x *CacheCounters) GetAgeMs() uint64 {
 	if x != nil && x.AgeMs != nil {
 		return *x.AgeMs
+	}
+	return 0
+}
+
+func (x *CacheCounters) GetProducerAgeMs() uint64 {
+	if x != nil && x.ProducerAgeMs != nil {
+		return *x.ProducerAgeMs
 	}
 	return 0
 }
@@ -1007,7 +1026,7 @@ const file_prefixd_engine_v1_engine_proto_rawDesc = "" +
 	"\bREPLACED\x10\x02\x12\x12\n" +
 	"\x0eNOT_REGISTERED\x10\x03B\n" +
 	"\n" +
-	"\b_entries\"\xa9\x04\n" +
+	"\b_entries\"\xd5\x04\n" +
 	"\x10HeartbeatRequest\x12\x1b\n" +
 	"\ttenant_id\x18\x01 \x01(\tR\btenantId\x12\x19\n" +
 	"\bmodel_id\x18\x02 \x01(\tR\amodelId\x12\x1d\n" +
@@ -1025,13 +1044,16 @@ const file_prefixd_engine_v1_engine_proto_rawDesc = "" +
 	"\n" +
 	"first_rank\x18\f \x01(\rR\tfirstRank\x12<\n" +
 	"\bcounters\x18\r \x01(\v2 .prefixd.engine.v1.CacheCountersR\bcounters\x122\n" +
-	"\x15ignores_resume_points\x18\x0e \x01(\bR\x13ignoresResumePoints\"\xad\x01\n" +
+	"\x15ignores_resume_points\x18\x0e \x01(\bR\x13ignoresResumePoints\x12*\n" +
+	"\x11other_model_names\x18\x0f \x03(\tR\x0fotherModelNames\"\xee\x01\n" +
 	"\rCacheCounters\x12%\n" +
 	"\x0equeried_tokens\x18\x01 \x01(\x04R\rqueriedTokens\x12!\n" +
 	"\ffound_tokens\x18\x02 \x01(\x04R\vfoundTokens\x12+\n" +
 	"\x11unreported_tokens\x18\x03 \x01(\x04R\x10unreportedTokens\x12\x1a\n" +
-	"\x06age_ms\x18\x04 \x01(\x04H\x00R\x05ageMs\x88\x01\x01B\t\n" +
-	"\a_age_ms\"N\n" +
+	"\x06age_ms\x18\x04 \x01(\x04H\x00R\x05ageMs\x88\x01\x01\x12+\n" +
+	"\x0fproducer_age_ms\x18\x05 \x01(\x04H\x01R\rproducerAgeMs\x88\x01\x01B\t\n" +
+	"\a_age_msB\x12\n" +
+	"\x10_producer_age_ms\"N\n" +
 	"\x11HeartbeatResponse\x12!\n" +
 	"\fneeds_report\x18\x01 \x01(\bR\vneedsReport\x12\x16\n" +
 	"\x06period\x18\x02 \x01(\x04R\x06period\"\xa2\x01\n" +

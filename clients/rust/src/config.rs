@@ -47,7 +47,7 @@ impl ClientConfig {
         I::Item: Into<String>,
     {
         Self {
-            endpoints: endpoints.into_iter().map(Into::into).collect(),
+            endpoints: endpoints.into_iter().map(|endpoint| endpoint.into().trim().to_owned()).collect(),
             expands_names: true,
             read_deadline: Duration::from_secs(2),
             write_deadline: Duration::from_secs(15),

@@ -105,7 +105,7 @@ impl Target {
     pub fn config(&self) -> Result<ClientConfig, FlagError> {
         let default = [DEFAULT_ADDRESS.to_owned()];
         let addresses = self.servers.given().unwrap_or(&default);
-        let mut config = ClientConfig::new(addresses.iter().map(|address| address.trim()));
+        let mut config = ClientConfig::new(addresses);
         if let Some(timeout) = self.timeout {
             config.read_deadline = timeout;
             config.write_deadline = timeout;

@@ -15,7 +15,7 @@ import (
 	"time"
 
 	prefixd "prefixd.invalid/client"
-	"prefixd.invalid/client/gateway"
+	"prefixd.invalid/client/gatewaypb"
 	"prefixd.invalid/client/inferencecache"
 )
 
@@ -52,7 +52,7 @@ func main() {
 		}
 	}
 	choose := func() {
-		request := client.Choose(ctx, &gateway.ChooseRequest{TenantId: "default", Model: "m", TokenIds: prompt})
+		request := client.Choose(ctx, &gatewaypb.ChooseRequest{TenantId: "default", Model: "m", TokenIds: prompt})
 		request.FirstToken()
 		request.Complete()
 	}

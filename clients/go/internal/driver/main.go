@@ -14,7 +14,7 @@ import (
 	"slices"
 
 	prefixd "prefixd.invalid/client"
-	"prefixd.invalid/client/gateway"
+	"prefixd.invalid/client/gatewaypb"
 	"prefixd.invalid/client/inferencecache"
 )
 
@@ -117,7 +117,7 @@ func (d *driver) run(ctx context.Context, operation operation) (answer, error) {
 	case "events":
 		return d.receiveEvents(ctx, operation.Count)
 	case "choose":
-		request := d.client.Choose(ctx, &gateway.ChooseRequest{
+		request := d.client.Choose(ctx, &gatewaypb.ChooseRequest{
 			TenantId: d.Tenant, Path: operation.Path, Body: []byte(operation.Body), AllowedEngines: operation.Engines,
 		})
 		d.requests = append(d.requests, request)

@@ -78,7 +78,7 @@ class ReportResponse(_message.Message):
     def __init__(self, result: _Optional[_Union[ReportResponse.Result, str]] = ..., period: _Optional[int] = ..., entries: _Optional[int] = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
-    __slots__ = ("tenant_id", "model_id", "replica_id", "epoch", "stats", "report_delay_ms", "cache_incomplete", "needs_lookups", "stored_blocks", "unplaced_blocks", "ranks", "first_rank", "counters", "ignores_resume_points")
+    __slots__ = ("tenant_id", "model_id", "replica_id", "epoch", "stats", "report_delay_ms", "cache_incomplete", "needs_lookups", "stored_blocks", "unplaced_blocks", "ranks", "first_rank", "counters", "ignores_resume_points", "other_model_names")
     TENANT_ID_FIELD_NUMBER: _ClassVar[int]
     MODEL_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
@@ -93,6 +93,7 @@ class HeartbeatRequest(_message.Message):
     FIRST_RANK_FIELD_NUMBER: _ClassVar[int]
     COUNTERS_FIELD_NUMBER: _ClassVar[int]
     IGNORES_RESUME_POINTS_FIELD_NUMBER: _ClassVar[int]
+    OTHER_MODEL_NAMES_FIELD_NUMBER: _ClassVar[int]
     tenant_id: str
     model_id: str
     replica_id: str
@@ -107,19 +108,22 @@ class HeartbeatRequest(_message.Message):
     first_rank: int
     counters: CacheCounters
     ignores_resume_points: bool
-    def __init__(self, tenant_id: _Optional[str] = ..., model_id: _Optional[str] = ..., replica_id: _Optional[str] = ..., epoch: _Optional[int] = ..., stats: _Optional[_Union[_inferencecache_pb2.ReplicaStats, _Mapping[str, object]]] = ..., report_delay_ms: _Optional[int] = ..., cache_incomplete: bool = ..., needs_lookups: bool = ..., stored_blocks: _Optional[int] = ..., unplaced_blocks: _Optional[int] = ..., ranks: _Optional[int] = ..., first_rank: _Optional[int] = ..., counters: _Optional[_Union[CacheCounters, _Mapping[str, object]]] = ..., ignores_resume_points: bool = ...) -> None: ...
+    other_model_names: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, tenant_id: _Optional[str] = ..., model_id: _Optional[str] = ..., replica_id: _Optional[str] = ..., epoch: _Optional[int] = ..., stats: _Optional[_Union[_inferencecache_pb2.ReplicaStats, _Mapping[str, object]]] = ..., report_delay_ms: _Optional[int] = ..., cache_incomplete: bool = ..., needs_lookups: bool = ..., stored_blocks: _Optional[int] = ..., unplaced_blocks: _Optional[int] = ..., ranks: _Optional[int] = ..., first_rank: _Optional[int] = ..., counters: _Optional[_Union[CacheCounters, _Mapping[str, object]]] = ..., ignores_resume_points: bool = ..., other_model_names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class CacheCounters(_message.Message):
-    __slots__ = ("queried_tokens", "found_tokens", "unreported_tokens", "age_ms")
+    __slots__ = ("queried_tokens", "found_tokens", "unreported_tokens", "age_ms", "producer_age_ms")
     QUERIED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     FOUND_TOKENS_FIELD_NUMBER: _ClassVar[int]
     UNREPORTED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    PRODUCER_AGE_MS_FIELD_NUMBER: _ClassVar[int]
     queried_tokens: int
     found_tokens: int
     unreported_tokens: int
     age_ms: int
-    def __init__(self, queried_tokens: _Optional[int] = ..., found_tokens: _Optional[int] = ..., unreported_tokens: _Optional[int] = ..., age_ms: _Optional[int] = ...) -> None: ...
+    producer_age_ms: int
+    def __init__(self, queried_tokens: _Optional[int] = ..., found_tokens: _Optional[int] = ..., unreported_tokens: _Optional[int] = ..., age_ms: _Optional[int] = ..., producer_age_ms: _Optional[int] = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
     __slots__ = ("needs_report", "period")

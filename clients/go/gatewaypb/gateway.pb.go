@@ -7,7 +7,7 @@
 // 	protoc        v7.35.1
 // source: prefixd/gateway/v1/gateway.proto
 
-package gateway
+package gatewaypb
 
 import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"

@@ -254,7 +254,7 @@ def main() -> None:
             for group in options.groups:
                 for name, cost_us, floor_us in groups[group](node):
                     cells.setdefault(name, []).extend([f"{cost_us / 1e3:,.2f}", f"{cost_us / floor_us:.1f}"])
-    print("| interface | small, ms | × floor | large, ms | × floor |\n|---|---|---|---|---|")
+    print("| interface | small, ms | / floor | large, ms | / floor |\n|---|---|---|---|---|")
     for name, row in cells.items():
         print(f"| {name} | {' | '.join(row)} |")
 

@@ -4,20 +4,22 @@ use crate::error::usage;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use prefixd_client::flags::{Target, with_next_step};
 use prefixd_client::{Client, ClientConfig, HashChain};
+use prefixd_net::{MAX_FILE_BYTES, read_text};
 use prefixd_proto::inferencecache::LookupRouteRequest;
-use std::io::{IsTerminal, Read};
+use std::fs::File;
+use std::io::IsTerminal;
 use std::num::NonZeroU16;
 use std::path::Path;
 
 /// Maximum size of standard input.
-const STDIN_BYTES_MAX: u64 = 64 << 20;
+const STDIN_BYTES_MAX: usize = 64 << 20;
 
 /// Parses a number of tokens per block.
 pub fn block_tokens(text: &str) -> Result<NonZeroU16, String> {
     text.parse().map_err(|_| "expected a whole number from 1 to 65535".into())
 }
 
-/// Token ids, written in decimal and separated by commas or white space.
+/// Token ids, written in decimal and separated by commas or white space, with or without the brackets of a list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tokens(pub Vec<u32>);
 
@@ -50,6 +52,8 @@ impl std::str::FromStr for Tokens {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> Result<Self> {
+        let text = text.trim();
+        let text = text.strip_prefix('[').and_then(|list| list.strip_suffix(']')).unwrap_or(text);
         let words = text.split(|c: char| c == ',' || c.is_whitespace()).filter(|word| !word.is_empty());
         let mut tokens = Vec::new();
         for word in words {
@@ -64,7 +68,7 @@ impl std::str::FromStr for Tokens {
 /// Content of standard input.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Stdin {
-    /// JSON: text that starts with a brace or a bracket.
+    /// JSON: an object, or a list of objects.
     Json(String),
     /// Token ids: any other text.
     Tokens(Tokens),
@@ -79,16 +83,12 @@ pub fn read_stdin() -> Result<Stdin> {
     if stdin.is_terminal() {
         bail!("nothing to send: use --text, --tokens or --blocks, or pipe in token ids or JSON (see --help)");
     }
-    let mut bytes = Vec::new();
-    stdin.lock().take(STDIN_BYTES_MAX + 1).read_to_end(&mut bytes).context("can't read standard input")?;
-    if bytes.len() as u64 > STDIN_BYTES_MAX {
-        bail!("standard input is larger than {STDIN_BYTES_MAX} bytes");
-    }
-    parse_stdin(String::from_utf8(bytes).context("standard input is not UTF-8 text")?)
+    parse_stdin(read_text(stdin.lock(), STDIN_BYTES_MAX).context("standard input")?)
 }
 
 fn parse_stdin(text: String) -> Result<Stdin> {
-    if text.trim_start().starts_with(['{', '[']) {
+    let first_item = text.trim_start().strip_prefix('[').unwrap_or(&text);
+    if first_item.trim_start().starts_with(['{', ']']) {
         return Ok(Stdin::Json(text));
     }
     text.parse().map(Stdin::Tokens).context("standard input")
@@ -99,7 +99,8 @@ fn parse_stdin(text: String) -> Result<Stdin> {
 /// # Errors
 /// The file can't be read as text.
 pub fn read_engine_key(file: &Path) -> Result<String> {
-    let key = std::fs::read_to_string(file).with_context(|| format!("--engine-key-file {}", file.display()))?;
+    let key = File::open(file).and_then(|opened| read_text(opened, MAX_FILE_BYTES));
+    let key = key.with_context(|| format!("--engine-key-file {}", file.display()))?;
     Ok(key.trim().to_owned())
 }
 
@@ -128,6 +129,7 @@ mod tests {
         assert!(matches!(parse_stdin(" {\"a\":1}".into()), Ok(Stdin::Json(_))));
         assert!(matches!(parse_stdin("[{}]".into()), Ok(Stdin::Json(_))));
         assert_eq!(parse_stdin("1 2".into()).unwrap(), Stdin::Tokens(Tokens(vec![1, 2])));
+        assert_eq!(parse_stdin(" [\n 1, 2\n]\n".into()).unwrap(), Stdin::Tokens(Tokens(vec![1, 2])));
         assert!(parse_stdin("hello".into()).unwrap_err().to_string().contains("standard input"));
     }
 }

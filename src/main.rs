@@ -1,6 +1,5 @@
 //! The prefixd binary: parses the command line and runs one subcommand.
 
-use clap::Parser;
 use prefixd::commands::{Cli, run_blocking};
 use std::process::ExitCode;
 
@@ -10,6 +9,6 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let Cli { command } = Cli::parse();
+    let Cli { command } = Cli::from_environment();
     run_blocking(command)
 }

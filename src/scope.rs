@@ -1,21 +1,22 @@
 //! Flags for the tenant, model, hash scheme and adapter of a message.
 
 use prefixd_proto::inferencecache::LookupRouteRequest;
+use prefixd_server::config::parse;
 
 /// Values for fields that JSON from standard input leaves out.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Scope {
     /// Tenant ID [default: default]
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", value_parser = parse::trimmed)]
     tenant: Option<String>,
     /// Model name [default: default]
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", value_parser = parse::trimmed)]
     model: Option<String>,
     /// Hash scheme; hashes match only within the same scheme [default: vllm]
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = parse::trimmed)]
     scheme: Option<String>,
     /// LoRA adapter [default: the base model]
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", value_parser = parse::trimmed)]
     adapter: Option<String>,
 }
 

@@ -1,6 +1,7 @@
 //! Formats tables as text.
 
 pub use prefixd_net::escape::one_line as escape;
+use std::fmt::Write;
 use std::io::{self, IsTerminal};
 
 /// Width of output that doesn't go to a terminal, in characters.
@@ -39,13 +40,12 @@ pub fn render_within<const COLUMNS: usize>(rows: &[[String; COLUMNS]], max_width
     }
     let mut text = String::new();
     for row in &rows {
-        let cells: Vec<String> = row[..shown]
-            .iter()
-            .zip(widths)
-            .enumerate()
-            .map(|(i, (cell, width))| if i == 0 { format!("{cell:<width$}") } else { format!("{cell:>width$}") })
-            .collect();
-        text.push_str(cells.join(SEPARATOR).trim_end());
+        let start = text.len();
+        for (column, (cell, width)) in row[..shown].iter().zip(widths).enumerate() {
+            // Writing to a string can't fail.
+            _ = if column == 0 { write!(text, "{cell:<width$}") } else { write!(text, "{SEPARATOR}{cell:>width$}") };
+        }
+        text.truncate(start + text[start..].trim_end().len());
         text.push('\n');
     }
     text

@@ -241,7 +241,7 @@ pub struct EngineDelta {
 }
 
 /// A periodic message that shows that a registered engine is alive. It isn't part of the replicated state.
-#[derive(Copy, Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Heartbeat {
     /// Epoch of the registration.
     pub epoch: u64,
@@ -265,6 +265,8 @@ pub struct Heartbeat {
     pub stats: Option<Stats>,
     /// Totals of the engine since any fixed time, if they are known.
     pub counters: Option<CacheCounters>,
+    /// Further names under which the engine serves its model.
+    pub other_names: Vec<String>,
 }
 
 /// Prompt tokens that engines have looked for in their caches, by their own count.

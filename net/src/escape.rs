@@ -1,4 +1,5 @@
-//! Escapes text that may contain names from callers, so that a name can't forge a line or control a terminal.
+//! Escapes text that may contain names from callers, so that a name can't forge a line, control a terminal or extend a
+//! command.
 
 /// Returns the text as one line, with escape sequences for all characters that break or reorder lines.
 pub fn one_line(text: &str) -> String {
@@ -15,9 +16,23 @@ pub fn one_line(text: &str) -> String {
     escaped
 }
 
+/// Returns a value as one word of a shell command.
+pub fn shell_word(value: impl ToString) -> String {
+    // Quoting fails only for a NUL, which this allows.
+    shlex::Quoter::new().allow_nul(true).quote(&value.to_string()).unwrap_or_default().into_owned()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_name_stays_one_word() {
+        assert_eq!(shell_word("http://gpu-1:8000"), "http://gpu-1:8000");
+        for name in ["R&D team; date", "it's $(date)", ""] {
+            assert_eq!(shlex::split(&shell_word(name)).unwrap(), [name]);
+        }
+    }
 
     #[test]
     fn escapes_what_breaks_or_reorders_a_line() {

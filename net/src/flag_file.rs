@@ -7,19 +7,28 @@ use std::io::{self, Read};
 use std::path::PathBuf;
 
 /// Maximum size of a file.
-const MAX_FILE_BYTES: usize = 4 << 20;
+pub const MAX_FILE_BYTES: usize = 4 << 20;
 
-/// Reads a file to its end.
+/// Reads a file that a person may have saved. It is in UTF-8, or in the encoding that its byte order mark names.
 ///
 /// # Errors
-/// The file can't be read, or is larger than `max_bytes`.
-pub fn read_limited(file: impl Read, max_bytes: usize) -> io::Result<Vec<u8>> {
+/// The file can't be read, is larger than `max_bytes`, or isn't text.
+pub fn read_text(file: impl Read, max_bytes: usize) -> io::Result<String> {
+    decode(&read_limited(file, max_bytes)?).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "not UTF-8 text"))
+}
+
+fn read_limited(file: impl Read, max_bytes: usize) -> io::Result<Vec<u8>> {
     let mut content = Vec::new();
     file.take(max_bytes as u64 + 1).read_to_end(&mut content)?;
     if content.len() > max_bytes {
         return Err(io::Error::other(format!("larger than {max_bytes} bytes")));
     }
     Ok(content)
+}
+
+fn decode(content: &[u8]) -> Option<String> {
+    let (text, _encoding, is_malformed) = encoding_rs::UTF_8.decode(content);
+    (!is_malformed).then(|| text.into_owned())
 }
 
 /// A file that can't be read or has invalid content. The message begins with the flag and the path.
@@ -51,7 +60,10 @@ impl FlagFile {
     /// A file that can't be read or is too large.
     pub fn read(&self) -> Result<FileContent, FileError> {
         match File::open(&self.path).and_then(|file| read_limited(file, MAX_FILE_BYTES)) {
-            Ok(bytes) => Ok(FileContent { file: self.clone(), bytes }),
+            // PEM allows any bytes between its blocks.
+            Ok(bytes) => {
+                Ok(FileContent { file: self.clone(), bytes: decode(&bytes).map_or(bytes, String::into_bytes) })
+            }
             Err(error) => Err(self.error(error)),
         }
     }
@@ -76,7 +88,7 @@ impl fmt::Display for FlagFile {
 pub struct FileContent {
     /// The file.
     pub file: FlagFile,
-    /// The content.
+    /// The content. Text is in UTF-8, without a byte order mark.
     pub bytes: Vec<u8>,
 }
 
@@ -84,5 +96,24 @@ impl FileContent {
     /// Creates an error about this file. `reason` must not quote the content, which may be secret.
     pub fn error(&self, reason: impl Into<BoxError>) -> FileError {
         self.file.error(reason)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_byte_order_mark_selects_the_encoding_and_is_dropped() {
+        let utf16: Vec<u8> = "\u{feff}Grüße".encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for saved in ["Grüße".as_bytes(), "\u{feff}Grüße".as_bytes(), &utf16] {
+            assert_eq!(read_text(saved, 100).unwrap(), "Grüße");
+        }
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (saved, read) in [(&b"\xef\xbb\xbfkey"[..], &b"key"[..]), (b"# M\xfcller", b"# M\xfcller")] {
+            std::fs::write(&file, saved).unwrap();
+            assert_eq!(FlagFile { flag: "f", path: file.path().into() }.read().unwrap().bytes, read);
+        }
+        assert_eq!(read_text(&b"Gr\xfc\xdfe"[..], 100).unwrap_err().to_string(), "not UTF-8 text");
     }
 }

@@ -4,7 +4,8 @@
 
 use crate::http_error::HttpError;
 use crate::http_server::MAX_BUFFER_BYTES;
-use crate::pem::{Identity, IdentityFiles, certificates};
+use crate::pem::IdentityFiles;
+use crate::tls_config::client_config_with;
 use crate::tls_trust::trusting_client_config;
 use crate::{BaseUrl, FlagFile, TlsError, environment};
 use axum::body::Body;
@@ -18,7 +19,6 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls::pki_types::{CertificateDer, InvalidDnsNameError, ServerName};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -124,22 +124,12 @@ fn absolute_uri(server: &BaseUrl, target: &Uri) -> Result<Uri, InvalidUri> {
 /// # Errors
 /// A file that can't be read or parsed.
 pub fn connector(ca: Option<FlagFile>, identity: Option<IdentityFiles>, alpn: &[u8]) -> Result<Connector, TlsError> {
-    let trusted = match ca {
-        Some(ca) => certificates(&ca.read()?.bytes).map_err(|error| ca.error(error))?,
-        None => system_certificates(),
-    };
-    let mut tls = Arc::unwrap_or_clone(trusting_client_config(trusted));
-    tls.alpn_protocols = vec![alpn.to_vec()];
-    if let Some(files) = identity {
-        let Identity { chain, key, .. } = files.read()?;
-        let certified = CertifiedKey::from_der(chain, key, tls.crypto_provider()).map_err(TlsError::Identity)?;
-        tls.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certified));
-    }
+    let tls = client_config_with(ca.as_ref(), identity.as_ref(), alpn)?;
     Ok(HttpsConnector::from((tcp_connector(), tls)))
 }
 
 /// Loads the certificates that the system trusts. Unreadable files are skipped, because the others may suffice.
-fn system_certificates() -> Vec<CertificateDer<'static>> {
+pub(crate) fn system_certificates() -> Vec<CertificateDer<'static>> {
     rustls_native_certs::load_native_certs().certs
 }
 

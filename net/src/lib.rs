@@ -37,7 +37,7 @@ mod tls_trust;
 mod url;
 
 pub use error_chain::{BoxError, error_chain};
-pub use flag_file::{FileContent, FileError, FlagFile, read_limited};
+pub use flag_file::{FileContent, FileError, FlagFile, MAX_FILE_BYTES, read_text};
 pub use pem::{CertificateError, Identity, IdentityFiles, roots};
 pub use preface::PREFACE_BYTES;
 pub use tls_config::{

@@ -40,6 +40,8 @@ pub enum CertificateError {
     /// It has no source, because the parser's error may quote the key.
     #[error("no private key in PEM")]
     NoKey,
+    #[error("the key is encrypted: decrypt it with `openssl pkey -in FILE -out NEW_FILE`")]
+    EncryptedKey,
     #[error("is not the key of {certificate}")]
     WrongKey { certificate: FlagFile },
     #[error(
@@ -92,7 +94,7 @@ impl Identity {
     pub fn parse(cert: &FileContent, key: &FileContent) -> Result<Self, FileError> {
         let chain = certificates(&cert.bytes).map_err(|error| cert.error(error))?;
         let period = chain_validity(&chain).map_err(|error| cert.error(error))?;
-        let private_key = PrivateKeyDer::from_pem_slice(&key.bytes).map_err(|_| key.error(CertificateError::NoKey))?;
+        let private_key = private_key(&key.bytes).map_err(|error| key.error(error))?;
         let certificate = cert.file.clone();
         match CertifiedKey::from_der(chain.clone(), private_key.clone_key(), &crypto_provider()) {
             Ok(_) => Ok(Self { chain, key: private_key, not_before: period.start, not_after: period.end }),
@@ -152,6 +154,14 @@ pub(crate) fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, C
         count if count > MAX_CERTIFICATES => Err(CertificateError::TooMany),
         _ => Ok(found),
     }
+}
+
+fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, CertificateError> {
+    PrivateKeyDer::from_pem_slice(pem).map_err(|_| {
+        // PKCS #8 has this word in its label, and the older formats have it in a header.
+        let is_encrypted = String::from_utf8_lossy(pem).contains("ENCRYPTED");
+        if is_encrypted { CertificateError::EncryptedKey } else { CertificateError::NoKey }
+    })
 }
 
 /// The subject of a certificate, or its first alternative name if the subject is empty.

@@ -1,10 +1,12 @@
 //! TLS configurations for servers and clients.
 
-use crate::pem::{CertificateError, Identity, IdentityFiles, crypto_provider, roots};
-use crate::tls_trust::Trust;
+use crate::http_stream::system_certificates;
+use crate::pem::{CertificateError, Identity, IdentityFiles, certificates, crypto_provider, roots};
+use crate::tls_trust::{Origin, Trust};
 use crate::{FileError, FlagFile};
 use rustls::client::Resumption;
 use rustls::server::{NoServerSessionStorage, VerifierBuilderError, WebPkiClientVerifier};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use std::sync::Arc;
 
@@ -89,7 +91,7 @@ pub fn client_config(
 /// # Errors
 /// Content without a CA certificate.
 pub fn client_config_from_ca(ca: &[u8]) -> Result<Arc<ClientConfig>, TlsError> {
-    client_config(roots(ca)?, None, None)
+    Ok(Arc::new(trust_in(ca)?.client_config()))
 }
 
 /// Creates the configuration of a gRPC client from a CA file and, optionally, the files of its certificate and key.
@@ -100,9 +102,33 @@ pub fn client_config_from_files(
     ca: &FlagFile,
     identity: Option<&IdentityFiles>,
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    let roots = roots(&ca.read()?.bytes).map_err(|error| ca.error(error))?;
-    let identity = identity.map(IdentityFiles::read).transpose()?;
-    client_config(roots, identity, Some(ALPN_GRPC))
+    Ok(Arc::new(client_config_with(Some(ca), identity, ALPN_GRPC)?))
+}
+
+/// Creates the configuration of a client that trusts the certificates in `ca`, or else those of the system.
+pub(crate) fn client_config_with(
+    ca: Option<&FlagFile>,
+    identity: Option<&IdentityFiles>,
+    alpn: &[u8],
+) -> Result<ClientConfig, TlsError> {
+    let trust = match ca {
+        Some(ca) => trust_in(&ca.read()?.bytes).map_err(|error| ca.error(error))?,
+        None => Trust::store(system_certificates(), Origin::System),
+    };
+    let mut config = trust.client_config();
+    config.alpn_protocols = vec![alpn.to_vec()];
+    if let Some(files) = identity {
+        let Identity { chain, key, .. } = files.read()?;
+        let certified = CertifiedKey::from_der(chain, key, config.crypto_provider()).map_err(TlsError::Identity)?;
+        config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certified));
+    }
+    Ok(config)
+}
+
+fn trust_in(ca: &[u8]) -> Result<Trust, CertificateError> {
+    // The store would skip a malformed certificate.
+    roots(ca)?;
+    Ok(Trust::store(certificates(ca)?, Origin::CaFile))
 }
 
 /// Creates the configuration of a client that accepts any certificate, for diagnostics. Never send a secret with it.

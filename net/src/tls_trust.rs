@@ -1,4 +1,4 @@
-//! Decides which servers the HTTP client trusts by default: those whose certificate is in the trust store, or was
+//! Decides which servers a client trusts: those whose certificate is in the trust store, or was
 //! issued by a CA in it.
 //!
 //! `openssl req -x509` marks a self-signed certificate as a CA, and the verifier of rustls never accepts a CA as a
@@ -16,11 +16,17 @@ use std::io;
 use std::sync::Arc;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// Creates the configuration of a client that trusts these certificates, as CAs and as the certificates of servers.
+/// Creates the configuration of a client that trusts the system's certificates, as CAs and as those of servers.
 pub(crate) fn trusting_client_config(trusted: Vec<CertificateDer<'static>>) -> Arc<ClientConfig> {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(trusted.iter().filter(|certificate| may_issue(certificate)).cloned());
-    Arc::new(Trust::Store { trusted, roots }.client_config())
+    Arc::new(Trust::store(trusted, Origin::System).client_config())
+}
+
+/// Where the trusted certificates come from.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    System,
+    /// A file that the user has named.
+    CaFile,
 }
 
 /// The certificates that a client accepts. A server must always prove that it has the key of its certificate.
@@ -31,12 +37,19 @@ pub(crate) enum Trust {
         trusted: Vec<CertificateDer<'static>>,
         /// The subset that may issue certificates.
         roots: RootCertStore,
+        origin: Origin,
     },
     /// Only for diagnostics.
     AnyCertificate,
 }
 
 impl Trust {
+    pub(crate) fn store(trusted: Vec<CertificateDer<'static>>, origin: Origin) -> Self {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(trusted.iter().filter(|certificate| may_issue(certificate)).cloned());
+        Self::Store { trusted, roots, origin }
+    }
+
     pub(crate) fn client_config(self) -> ClientConfig {
         let provider = crypto_provider();
         let verifier = Verifier { trust: self, algorithms: provider.signature_verification_algorithms };
@@ -85,8 +98,8 @@ impl ServerCertVerifier for Verifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let (trusted, roots) = match &self.trust {
-            Trust::Store { trusted, roots } => (trusted, roots),
+        let (trusted, roots, origin) = match &self.trust {
+            Trust::Store { trusted, roots, origin } => (trusted, roots, *origin),
             Trust::AnyCertificate => return Ok(ServerCertVerified::assertion()),
         };
         let parsed = ParsedCertificate::try_from(certificate)?;
@@ -94,7 +107,7 @@ impl ServerCertVerifier for Verifier {
             verify_period_and_purpose(certificate, now)?;
         } else {
             verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, self.algorithms.all)
-                .map_err(with_advice)?;
+                .map_err(|error| if origin == Origin::System { with_advice(error) } else { error })?;
         }
         verify_server_name(&parsed, name)?;
         Ok(ServerCertVerified::assertion())

@@ -19,6 +19,8 @@ pub const MAX_REPORT_BYTES: usize = 256 << 10;
 pub const MAX_ORPHANS: usize = 16;
 /// Maximum number of blocks of an orphan that FindAncestors compares.
 pub const MAX_ORPHAN_BLOCKS: usize = 1_024;
+/// Maximum number of further names of a model in a heartbeat.
+pub const MAX_OTHER_NAMES: usize = 16;
 
 /// Why a registration or a report is rejected.
 #[derive(Debug, thiserror::Error)]
@@ -127,6 +129,7 @@ pub fn heartbeat(message: &wire::HeartbeatRequest, at_us: u64) -> (ReplicaId, He
         ranks: message.ranks,
         first_rank: message.first_rank,
         stats,
+        other_names: other_names(message),
         counters: message.counters.map(|counters| CacheCounters {
             queried_tokens: counters.queried_tokens,
             found_tokens: counters.found_tokens,
@@ -134,6 +137,11 @@ pub fn heartbeat(message: &wire::HeartbeatRequest, at_us: u64) -> (ReplicaId, He
         }),
     };
     (id, heartbeat)
+}
+
+fn other_names(message: &wire::HeartbeatRequest) -> Vec<String> {
+    let is_usable = |name: &&String| **name != message.model_id && (1..=MAX_ID_BYTES).contains(&name.len());
+    message.other_model_names.iter().take(MAX_OTHER_NAMES).filter(is_usable).cloned().collect()
 }
 
 /// Converts a heartbeat back to its message.
@@ -153,11 +161,13 @@ pub fn heartbeat_message(id: ReplicaId, heartbeat: &Heartbeat) -> wire::Heartbea
         unplaced_blocks: heartbeat.unplaced_blocks,
         ranks: heartbeat.ranks,
         first_rank: heartbeat.first_rank,
+        other_model_names: heartbeat.other_names.clone(),
         counters: heartbeat.counters.map(|counters| wire::CacheCounters {
             queried_tokens: counters.queried_tokens,
             found_tokens: counters.found_tokens,
             unreported_tokens: counters.unreported_tokens,
             age_ms: None,
+            producer_age_ms: None,
         }),
     }
 }

@@ -8,6 +8,7 @@ use crate::json::shortest_f64;
 use crate::strict_object::StrictObject;
 use prefixd_index::policy::{EvictionPolicy, PolicySet, Strategy, TenantPolicy};
 use serde::{Deserialize, Serialize};
+use std::collections::HashSet;
 
 /// Largest document in bytes.
 pub const MAX_BYTES: usize = 1 << 20;
@@ -30,6 +31,8 @@ pub enum PolicyError {
     FloorOutOfRange { namespace: String },
     #[error("namespace {namespace:?}: requireChain contradicts enableChainMatching=false")]
     ContradictoryStrategy { namespace: String },
+    #[error("item {number} of {list} {problem}")]
+    Ambiguous { list: &'static str, number: usize, problem: String },
 }
 
 /// A document can't be pushed, because the policies come from another source.
@@ -131,6 +134,31 @@ pub fn decode(text: &[u8]) -> Result<PolicySet, PolicyError> {
 }
 
 impl<Ttl: Into<i64>> PolicyDocument<Ttl> {
+    /// Like [`Self::into_set`], for a document that a person has written. What the contract ignores or replaces is an
+    /// error, and the letter case of `eviction` doesn't matter.
+    ///
+    /// # Errors
+    /// The document is invalid. The error describes the first problem.
+    pub fn into_set_strictly(mut self) -> Result<PolicySet, PolicyError> {
+        let Self(StrictObject(DocumentFields { policies, tenants, .. })) = &mut self;
+        let mut namespaces = HashSet::new();
+        for (index, StrictObject(policy)) in policies.iter_mut().flatten().enumerate() {
+            let ambiguous = |problem| PolicyError::Ambiguous { list: "policies", number: index + 1, problem };
+            check_name("namespace", policy.namespace.as_deref(), &mut namespaces).map_err(ambiguous)?;
+            let Some(eviction) = &mut policy.eviction else { continue };
+            eviction.make_ascii_lowercase();
+            if !matches!(eviction.as_str(), "" | "lru" | "lfu") {
+                return Err(ambiguous(format!("has the eviction {eviction:?}: use lru or lfu")));
+            }
+        }
+        let mut tenant_ids = HashSet::new();
+        for (index, StrictObject(tenant)) in tenants.iter().flatten().enumerate() {
+            let ambiguous = |problem| PolicyError::Ambiguous { list: "tenants", number: index + 1, problem };
+            check_name("tenantID", tenant.tenant_id.as_deref(), &mut tenant_ids).map_err(ambiguous)?;
+        }
+        self.into_set()
+    }
+
     /// Validates the document and converts it to a policy set. Items that name no tenant are validated and then
     /// ignored. A later item for the same tenant replaces the earlier item. A negative quota counts as 0.
     ///
@@ -157,6 +185,16 @@ impl<Ttl: Into<i64>> PolicyDocument<Ttl> {
             }
         }
         Ok(set)
+    }
+}
+
+/// Checks that an item names a tenant that isn't in `earlier`, and adds the name.
+fn check_name(field: &str, name: Option<&str>, earlier: &mut HashSet<String>) -> Result<(), String> {
+    match name {
+        None | Some("") => Err(format!("has no {field}")),
+        Some(name) if name.trim() != name => Err(format!("has white space around the {field} {name:?}")),
+        Some(name) if !earlier.insert(name.to_owned()) => Err(format!("repeats the {field} {name:?}")),
+        Some(_) => Ok(()),
     }
 }
 

@@ -11,6 +11,8 @@ use tokio::sync::watch;
 
 /// Maximum size of a log record.
 const MAX_LOG_RECORD_BYTES: u64 = 64 << 20;
+/// Free space below which the disk is described as full, whatever the reserve.
+const FULL_BYTES: u64 = 64 << 10;
 /// Value of the atomic `free_bytes` before the first measurement.
 const NOT_MEASURED: u64 = u64::MAX;
 
@@ -161,6 +163,12 @@ impl DiskSpace {
         }
     }
 
+    /// Says that the disk is full, if it is. Without a reserve, that is no [problem](Self::problem) until a write fails.
+    pub(crate) fn fullness(&self) -> Option<String> {
+        let free_bytes = self.free_bytes().filter(|bytes| *bytes < FULL_BYTES)?;
+        Some(format!("the disk is full: {free_bytes} bytes free"))
+    }
+
     /// Describes what is wrong, if anything is.
     pub(crate) fn problem(&self) -> Option<String> {
         match self.condition() {
@@ -184,6 +192,16 @@ impl DiskSpace {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_full_disk_is_noticed_without_a_reserve() {
+        let space = DiskSpace::new();
+        assert_eq!(space.fullness(), None);
+        space.update(0, 0);
+        assert_eq!((space.is_low(), space.fullness().as_deref()), (false, Some("the disk is full: 0 bytes free")));
+        space.update(1 << 20, 0);
+        assert_eq!(space.fullness(), None);
+    }
 
     #[test]
     fn is_low_below_the_reserve_with_hysteresis() {

@@ -8,8 +8,10 @@ use prefixd_index::engine::ReplicaId;
 use std::collections::HashMap;
 use std::time::Duration;
 
-/// A longer time between two heartbeats means that the sidecar was down.
+/// A longer time between two heartbeats means that the sidecar was down, unless it says that it has run for longer.
 const MAX_PAUSE: Duration = Duration::from_secs(10);
+/// Totals whose start has moved by more than this belong to another process. A late heartbeat moves it a little.
+const MAX_DRIFT: Duration = Duration::from_mins(1);
 /// Time for which a reading is kept. The figures cover the same time.
 const RETENTION: Duration = Duration::from_hours(1);
 /// Maximum number of engines that are remembered.
@@ -24,6 +26,8 @@ pub(crate) struct Reading {
     pub(crate) totals: Option<CacheCounters>,
     /// Time since the totals began, if it is known.
     pub(crate) age: Option<Duration>,
+    /// Time since the producer began to read them, if it is known.
+    pub(crate) producer_age: Option<Duration>,
 }
 
 /// The tokens between two readings.
@@ -40,6 +44,7 @@ pub(crate) struct EngineCounters(HashMap<ReplicaId, Known>);
 
 struct Known {
     totals: CacheCounters,
+    age: Option<Duration>,
     read_us: u64,
     /// Time of the latest heartbeat, with or without totals.
     heard_us: u64,
@@ -50,8 +55,8 @@ struct Known {
 impl EngineCounters {
     /// Records a reading. The first one of an engine counts nothing, because the time of its tokens is unknown.
     pub(crate) fn record(&mut self, id: &ReplicaId, reading: Reading) -> Increase {
-        let Reading { at_us, totals, age } = reading;
-        let known = totals.map(|totals| Known { totals, read_us: at_us, heard_us: at_us, was_down: false });
+        let Reading { at_us, totals, age, producer_age } = reading;
+        let known = totals.map(|totals| Known { totals, age, read_us: at_us, heard_us: at_us, was_down: false });
         let has_room = self.0.len() < MAX_ENGINES;
         let Some(previous) = self.0.get_mut(id) else {
             if let Some(known) = known.filter(|_| has_room) {
@@ -63,21 +68,44 @@ impl EngineCounters {
         previous.heard_us = at_us;
         previous.was_down |= Duration::from_micros(pause_us) > MAX_PAUSE;
         let Some(known) = known else { return Increase::default() };
-        let totals = known.totals;
-        let previous = std::mem::replace(previous, known);
-
-        // Heartbeats on different nodes can overtake each other, so lower totals alone don't prove a restart.
-        let has_decreased = totals.queried_tokens < previous.totals.queried_tokens;
-        let is_new_process = age.is_some_and(|age| age < Duration::from_micros(at_us - previous.read_us));
-        if is_new_process || (has_decreased && previous.was_down) {
-            return Increase { tokens: totals.since(CacheCounters::default()), is_incomplete: previous.was_down };
-        }
-        Increase { tokens: totals.since(previous.totals), is_incomplete: false }
+        let elapsed = Duration::from_micros(at_us - previous.read_us);
+        let was_down = previous.was_down && producer_age.is_none_or(|age| age < elapsed);
+        let (totals, earlier) = (known.totals, previous.totals);
+        let (tokens, is_incomplete) = match continuity(previous, &known, elapsed) {
+            // A heartbeat on another node has overtaken this one.
+            Continuity::Same if totals.queried_tokens < earlier.queried_tokens => return Increase::default(),
+            Continuity::Same => (totals.since(earlier), false),
+            Continuity::Restarted => (totals.since(CacheCounters::default()), was_down),
+            Continuity::Unrelated => (CacheCounters::default(), was_down),
+        };
+        *previous = known;
+        Increase { tokens, is_incomplete }
     }
 
     /// Forgets the engines that haven't been heard of for [`RETENTION`].
     pub(crate) fn expire(&mut self, now_us: u64) {
         self.0.retain(|_, known| Duration::from_micros(now_us.saturating_sub(known.heard_us)) < RETENTION);
+    }
+}
+
+/// How the totals of a reading relate to the previous ones.
+enum Continuity {
+    Same,
+    /// They began after the previous reading.
+    Restarted,
+    /// They are of another process, which may have counted them long ago.
+    Unrelated,
+}
+
+fn continuity(previous: &Known, current: &Known, elapsed: Duration) -> Continuity {
+    let (before, now) = (previous.totals.queried_tokens, current.totals.queried_tokens);
+    match (previous.age, current.age) {
+        (_, Some(age)) if age < elapsed => Continuity::Restarted,
+        (Some(earlier), Some(age)) if age.abs_diff(earlier + elapsed) > MAX_DRIFT => Continuity::Unrelated,
+        // The totals of a late heartbeat are only a little lower.
+        _ if now < before / 2 => Continuity::Restarted,
+        (None, _) | (_, None) if now < before && previous.was_down => Continuity::Unrelated,
+        _ => Continuity::Same,
     }
 }
 
@@ -87,6 +115,10 @@ mod tests {
 
     /// Records readings of (second, queried tokens, age in seconds). Returns the sum, and whether it is incomplete.
     fn count(readings: &[(u64, Option<u64>, Option<u64>)]) -> (u64, bool) {
+        count_with(None, readings)
+    }
+
+    fn count_with(producer_age: Option<Duration>, readings: &[(u64, Option<u64>, Option<u64>)]) -> (u64, bool) {
         let id = ReplicaId { tenant: "t".into(), model: "m".into(), replica: "r".into() };
         let mut counters = EngineCounters::default();
         let mut result = (0, false);
@@ -94,7 +126,8 @@ mod tests {
             let at_us = second * 1_000_000;
             let totals = queried.map(|queried_tokens| CacheCounters { queried_tokens, ..CacheCounters::default() });
             counters.expire(at_us);
-            let increase = counters.record(&id, Reading { at_us, totals, age: age.map(Duration::from_secs) });
+            let increase =
+                counters.record(&id, Reading { at_us, totals, age: age.map(Duration::from_secs), producer_age });
             result = (result.0 + increase.tokens.queried_tokens, result.1 || increase.is_incomplete);
         }
         result
@@ -115,8 +148,22 @@ mod tests {
 
     #[test]
     fn a_restart_beside_its_sidecar_loses_nothing() {
-        let readings = [(0, Some(100), Some(50)), (8, None, None), (16, None, None), (24, Some(30), Some(20))];
-        assert_eq!(count(&readings), (30, false));
+        let readings = [(0, Some(100), Some(50)), (24, Some(30), Some(20))];
+        assert_eq!(count_with(Some(Duration::from_secs(40)), &readings), (30, false));
+        assert_eq!(count_with(Some(Duration::from_secs(2)), &readings), (30, true));
+    }
+
+    #[test]
+    fn the_totals_of_another_warm_engine_are_only_a_baseline() {
+        let readings = [(0, Some(100), Some(50)), (5, Some(9_000), Some(900)), (6, Some(9_010), Some(901))];
+        assert_eq!(count(&readings), (10, false));
+    }
+
+    #[test]
+    fn a_late_heartbeat_counts_nothing_twice() {
+        let readings = [(0, Some(9_000), Some(500)), (14, Some(8_990), Some(499)), (15, Some(9_010), Some(515))];
+        assert_eq!(count(&readings), (10, false));
+        assert_eq!(count(&[(0, Some(9_000), None), (14, Some(8_990), None)]).0, 0);
     }
 
     #[test]

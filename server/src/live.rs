@@ -81,6 +81,7 @@ impl IndexLiveState {
 
     /// Records a heartbeat that a producer has sent to this node, and publishes it.
     pub(crate) fn publish_heartbeat(&self, mut heartbeat: HeartbeatRequest) {
+        heartbeat.other_model_names.truncate(engines::MAX_OTHER_NAMES);
         // Peers don't need these strings.
         if let Some(stats) = &mut heartbeat.stats {
             stats.replica_id.clear();
@@ -108,11 +109,12 @@ impl IndexLiveState {
         {
             self.recent_lookups.subscribe(&summary.engine.registration, Instant::now());
         }
+        let age = request.counters.and_then(|counters| counters.age_ms).map(Duration::from_millis);
+        let producer_age = request.counters.and_then(|counters| counters.producer_age_ms).map(Duration::from_millis);
+        let reading = Reading { at_us: heartbeat.at_us, totals: heartbeat.counters, age, producer_age };
         if view.record_heartbeat(&id, heartbeat).is_err() {
             return false;
         }
-        let age = request.counters.and_then(|counters| counters.age_ms).map(Duration::from_millis);
-        let reading = Reading { at_us: heartbeat.at_us, totals: heartbeat.counters, age };
         let increase = self.engine_counters.lock().record(&id, reading);
         self.samples.count_engine_tokens(&id.tenant, &id.model, increase);
         true

@@ -20,7 +20,7 @@ pub mod sidecar;
 pub mod simulated_engine;
 pub mod top;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use prefixd_net::port_runtime::cores_up_to;
 use router::replay;
 use rustix::fs::Mode;
@@ -41,6 +41,21 @@ pub struct Cli {
     /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
+}
+
+impl Cli {
+    /// Parses the arguments and variables of the process, or exits with a usage error.
+    pub fn from_environment() -> Self {
+        let mut command = without_empty_variables(Self::command());
+        let parsed = Self::from_arg_matches_mut(&mut command.get_matches_mut());
+        parsed.unwrap_or_else(|error| error.format(&mut command).exit())
+    }
+}
+
+/// Makes an empty variable count as unset, as templates of deployments produce them.
+fn without_empty_variables(command: clap::Command) -> clap::Command {
+    let is_empty = |arg: &clap::Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
+    command.mut_args(|arg| if is_empty(&arg) { arg.env(None) } else { arg }).mut_subcommands(without_empty_variables)
 }
 
 /// Subcommands of prefixd.
@@ -162,7 +177,6 @@ pub async fn run(command: Command) -> ExitCode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory;
 
     #[test]
     fn long_help_of_each_tool_has_a_description_and_examples() {

@@ -6,6 +6,7 @@ use crate::error::usage;
 use crate::print;
 use anyhow::{Result, anyhow, bail};
 use clap::Parser;
+use prefixd_net::escape::shell_word;
 use prefixd_net::tls::ClientTls;
 use prefixd_net::{FlagFile, IdentityFiles, client_config_from_files};
 use prefixd_raft::recover::{DiskSummary, SurvivingDisk};
@@ -130,7 +131,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let name = &summary.node_name;
-    let dir = args.data_dir.display();
+    let dir = shell_word(args.data_dir.display());
     print::line(&format!(
         "\nrecovered: cluster {:032x} with one member, {name}; {} entries, digest {:032x}\n\
          next: start this node: prefixd serve --node-name={name} --data-dir={dir} --bootstrap=never --peers=…\n\

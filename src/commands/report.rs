@@ -12,6 +12,7 @@ use prefixd_proto::call_failure::CallFailure;
 use prefixd_proto::inferencecache as pb;
 use prefixd_proto::ingest::{self, DropCounts};
 use prefixd_proto::json::{self, Hash, Report};
+use prefixd_server::config::parse;
 use std::num::NonZeroU16;
 use std::process::ExitCode;
 use tonic::Code;
@@ -63,7 +64,7 @@ pub struct Args {
     #[command(flatten)]
     scope: Scope,
     /// Id of the replica that the report describes
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", value_parser = parse::trimmed)]
     replica: Option<String>,
     /// Hashes of a prompt's blocks, in order
     #[arg(long, value_name = "HEX,HEX", value_delimiter = ',', group = "input")]

@@ -3,6 +3,7 @@
 
 use crate::print;
 use anyhow::Result;
+use prefixd_net::escape::shell_word;
 use prefixd_raft::backup::{BackupAge, Ids, Restored, restore};
 use prefixd_server::config::parse;
 use prefixd_server::time_format::duration;
@@ -66,7 +67,7 @@ pub(super) fn describe_age(backup_age: BackupAge, entries: u64) -> String {
 
 fn to_text(dir: &Path, restored: &Restored) -> String {
     let Restored { header, cluster_id, node_id, node_name, digest, backup_age } = restored;
-    let dir = dir.display();
+    let dir = shell_word(dir.display());
     let age = describe_age(*backup_age, header.entries);
     format!(
         "restored {} entries (log index {}) into {dir}\n\

@@ -5,6 +5,7 @@ use crate::print;
 use anyhow::Result;
 use clap::{ArgMatches, Command};
 use prefixd_net::error_chain;
+use prefixd_net::escape::shell_word;
 use prefixd_routing_service::settings::{RouterSettings, SETTINGS as ROUTER_SETTINGS};
 use prefixd_server::config::{Config, LogFormat, ServeArgs};
 use prefixd_server::startup::heap;
@@ -105,10 +106,11 @@ fn ctl_tls_flags(config: &Config) -> String {
     let settings = &config.settings;
     let files = (&settings.node_tls_ca_file, &settings.node_tls_cert_file, &settings.node_tls_key_file);
     let (Some(ca), Some(cert), Some(key)) = files else { return String::new() };
-    let mut flags = format!(" --tls-ca {} --tls-cert {} --tls-key {}", ca.display(), cert.display(), key.display());
+    let [ca, cert, key] = [ca, cert, key].map(|path| shell_word(path.display()));
+    let mut flags = format!(" --tls-ca {ca} --tls-cert {cert} --tls-key {key}");
     // A certificate for a host name isn't valid for the IP address that is printed.
     if let Some(name) = advertised_host_name(config) {
-        flags += &format!(" --tls-server-name {name}");
+        flags += &format!(" --tls-server-name {}", shell_word(name));
     }
     flags
 }
@@ -139,7 +141,8 @@ fn print_addresses(config: &Config, bound: &BoundAddrs) {
          \x20 gRPC      {grpc:<21}  for gateways, producers and --server: Choose, InferenceCache, health, reflection\n\
          \x20 HTTP      {http:<21}  /healthz /readyz /metrics\n\
          \x20 internal  {internal:<21}  for people: {scheme}://{internal}/, for the controller: /snapshot /policy /probe\n\
-         \x20 node      {node_port:<21}  for other nodes and operators: prefixd ctl --admin {node_port}{} status\n",
+         \x20 node      {node_port:<21}  for other nodes and operators: prefixd ctl --admin {}{} status\n",
+        shell_word(node_port),
         ctl_tls_flags(config)
     );
     let gateways = [

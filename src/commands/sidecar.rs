@@ -5,10 +5,10 @@ use crate::error::usage;
 use crate::input::read_engine_key;
 use anyhow::{Context, Result, bail};
 use prefixd_client::flags::Target;
-use prefixd_net::BaseUrl;
+use prefixd_net::{BaseUrl, UrlError};
 use prefixd_proto::inferencecache::registered_replica::Role;
-use prefixd_server::config::LogFormat;
 use prefixd_server::config::memory::node_bytes;
+use prefixd_server::config::{LogFormat, parse};
 use prefixd_server::startup::reload::catch_hangups;
 use prefixd_server::startup::telemetry::start_logging;
 use prefixd_sidecar::budget::Budget;
@@ -18,6 +18,7 @@ use prefixd_sidecar::{EngineSettings, RemoteCluster, default_replica_id};
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::str::FromStr;
 use std::sync::Arc;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -44,29 +45,29 @@ pub struct Args {
     #[command(flatten)]
     target: Target,
     /// URL of an engine's HTTP API, such as `http://127.0.0.1:8000`; repeat the flag for several engines
-    #[arg(long, value_name = "URL", env = "PREFIXD_ENGINE", value_delimiter = ',', required = true)]
-    engine: Vec<String>,
+    #[arg(long, value_name = "URL", env = "PREFIXD_ENGINE", value_delimiter = ',', required = true, value_parser = parse_url)]
+    engine: Vec<BaseUrl>,
     /// Tenant that the engines serve
-    #[arg(long, value_name = "ID", env = "PREFIXD_TENANT", default_value = "default")]
+    #[arg(long, value_name = "ID", env = "PREFIXD_TENANT", default_value = "default", value_parser = parse::argument(parse::id))]
     tenant: String,
     /// Model name that gateways use [default: the first model that the engine lists]
-    #[arg(long, value_name = "ID", env = "PREFIXD_MODEL")]
+    #[arg(long, value_name = "ID", env = "PREFIXD_MODEL", value_parser = parse::argument(parse::id))]
     model: Option<String>,
     /// Replica id of each engine, in the order of --engine [default: HOST:PORT of --address, or else of the engine]
-    #[arg(long, value_name = "ID", env = "PREFIXD_REPLICA_ID", value_delimiter = ',')]
+    #[arg(long, value_name = "ID", env = "PREFIXD_REPLICA_ID", value_delimiter = ',', value_parser = parse::argument(parse::id))]
     replica_id: Vec<String>,
     /// URL at which gateways reach each engine, in the order of --engine [default: the URL in --engine; none if
     /// that is a loopback address and --server is not]
-    #[arg(long, value_name = "URL", env = "PREFIXD_ADDRESS", value_delimiter = ',')]
+    #[arg(long, value_name = "URL", env = "PREFIXD_ADDRESS", value_delimiter = ',', value_parser = parse_address)]
     address: Vec<String>,
-    /// Address of each engine's KV event socket, in the order of --engine [default: as the engine names it]
+    /// Address of each engine's KV event socket, in the order of --engine; the host `*` is the engine's [default: as the engine names it]
     #[arg(long, value_name = "tcp://HOST:PORT", env = "PREFIXD_EVENTS", value_delimiter = ',')]
-    events: Vec<String>,
+    events: Vec<SocketFlag>,
     /// Address of each engine's replay socket, in the order of --engine [default: as the engine names it]
     #[arg(long, value_name = "tcp://HOST:PORT", env = "PREFIXD_REPLAY", value_delimiter = ',')]
-    replay: Vec<String>,
+    replay: Vec<SocketFlag>,
     /// Hash scheme that lookups use
-    #[arg(long, value_name = "NAME", env = "PREFIXD_HASH_SCHEME", default_value = "vllm")]
+    #[arg(long, value_name = "NAME", env = "PREFIXD_HASH_SCHEME", default_value = "vllm", value_parser = parse::argument(parse::id))]
     hash_scheme: String,
     /// Role of the engines: both, prefill or decode [default: discovered, or both]
     #[arg(long, value_name = "ROLE", env = "PREFIXD_ROLE", value_parser = parse_role)]
@@ -88,16 +89,55 @@ pub struct Args {
     #[arg(long, value_name = "FORMAT", env = "PREFIXD_LOG_FORMAT", default_value = "text")]
     pub log_format: LogFormat,
     /// Log level: error, warn, info, debug or trace
-    #[arg(long, value_name = "LEVEL", env = "PREFIXD_LOG_LEVEL", default_value = "info")]
+    #[arg(long, value_name = "LEVEL", env = "PREFIXD_LOG_LEVEL", default_value = "info", value_parser = parse::argument(parse::log_level))]
     pub log_level: String,
 }
 
 fn parse_role(text: &str) -> Result<Role, String> {
-    match text {
+    match text.trim().to_ascii_lowercase().as_str() {
         "both" => Ok(Role::Both),
         "prefill" => Ok(Role::Prefill),
         "decode" => Ok(Role::Decode),
         _ => Err("use both, prefill or decode".to_owned()),
+    }
+}
+
+fn parse_url(text: &str) -> Result<BaseUrl, UrlError> {
+    text.trim().parse()
+}
+
+/// Parses a URL for gateways, which keeps its spelling if it is complete. An empty text registers no address.
+fn parse_address(text: &str) -> Result<String, UrlError> {
+    match text.trim() {
+        "" => Ok(String::new()),
+        complete if complete.contains("://") => parse_url(complete).map(|_| complete.to_owned()),
+        short => parse_url(short).map(|url| url.to_string()),
+    }
+}
+
+/// The address of an engine's ZeroMQ socket.
+#[derive(Clone, Debug)]
+struct SocketFlag {
+    /// `None` for a wildcard, as in the engine's own settings.
+    host: Option<String>,
+    port: String,
+}
+
+impl FromStr for SocketFlag {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let text = text.trim();
+        let address = parse::argument(parse::host_port)(text.strip_prefix("tcp://").unwrap_or(text))?;
+        let (host, port) = address.rsplit_once(':').unwrap_or_default();
+        let is_wildcard = matches!(host, "*" | "0.0.0.0" | "[::]");
+        Ok(Self { host: (!is_wildcard).then(|| host.to_owned()), port: port.to_owned() })
+    }
+}
+
+impl SocketFlag {
+    fn address(&self, engine: &BaseUrl) -> String {
+        format!("tcp://{}:{}", self.host.as_deref().unwrap_or(engine.host()), self.port)
     }
 }
 
@@ -127,28 +167,24 @@ impl Args {
     /// An invalid URL or key file, or a flag that isn't given for each engine.
     pub fn engines(&self) -> Result<Vec<EngineSettings>> {
         let key = self.engine_key_file.as_deref().map(read_engine_key).transpose()?;
-        for (flag, values) in [
-            ("--replica-id", &self.replica_id),
-            ("--address", &self.address),
-            ("--events", &self.events),
-            ("--replay", &self.replay),
+        for (flag, count) in [
+            ("--replica-id", self.replica_id.len()),
+            ("--address", self.address.len()),
+            ("--events", self.events.len()),
+            ("--replay", self.replay.len()),
         ] {
-            if !values.is_empty() && values.len() != self.engine.len() {
-                bail!(
-                    "{flag} has {} values for {} engines: pass one value per engine",
-                    values.len(),
-                    self.engine.len()
-                );
+            if count > 0 && count != self.engine.len() {
+                bail!("{flag} has {count} values for {} engines: pass one value per engine", self.engine.len());
             }
         }
         // The blocks may use only half of the memory, because saving them makes a copy.
         let budget = Arc::new(Budget::new(node_bytes() / 2));
         let mut engines: Vec<EngineSettings> = Vec::new();
         for (index, url) in self.engine.iter().enumerate() {
-            let api = EngineApi::new(url.trim(), key.as_deref()).context("--engine")?;
-            let value = |values: &[String]| values.get(index).map(|value| value.trim().to_owned());
-            let address = value(&self.address);
-            let replica_id = match (value(&self.replica_id), &address) {
+            let api = EngineApi::new(&url.to_string(), key.as_deref()).context("--engine")?;
+            let socket = |flags: &[SocketFlag]| flags.get(index).map(|flag| flag.address(url));
+            let address = self.address.get(index).cloned();
+            let replica_id = match (self.replica_id.get(index).cloned(), &address) {
                 (Some(replica_id), _) => replica_id,
                 (None, Some(address)) => replica_id_of_address(address)?,
                 (None, None) => default_replica_id(&api.url),
@@ -169,8 +205,8 @@ impl Args {
                 model: self.model.clone(),
                 hash_scheme: self.hash_scheme.clone(),
                 role: self.role,
-                events: value(&self.events),
-                replay: value(&self.replay),
+                events: socket(&self.events),
+                replay: socket(&self.replay),
                 state_dir: Some(self.state_dir.clone().unwrap_or_else(default_state_dir)),
                 budget: Arc::clone(&budget),
                 ..EngineSettings::new(api)
@@ -236,6 +272,19 @@ mod tests {
     }
 
     #[test]
+    fn a_wildcard_in_a_socket_is_the_engine_s_host() {
+        for (engine, socket, expected) in [
+            ("http://gpu:1", "tcp://*:5557", "tcp://gpu:5557"),
+            ("http://[fd00::7]:1", "tcp://[::]:5557", "tcp://[fd00::7]:5557"),
+            ("http://gpu:1", "0.0.0.0:5557", "tcp://gpu:5557"),
+            ("http://gpu:1", "other:5557", "tcp://other:5557"),
+        ] {
+            let engine = engines(&format!("--engine {engine} --events {socket} --replay {socket}")).unwrap().remove(0);
+            assert_eq!([engine.events.unwrap(), engine.replay.unwrap()], [expected; 2]);
+        }
+    }
+
+    #[test]
     fn the_default_id_is_what_gateways_dial() {
         for (address, id) in [
             ("http://10.0.0.7:8000", "10.0.0.7:8000"),
@@ -288,6 +337,10 @@ mod tests {
             ("--engine http://a:1 --engine http://a:1", "two engines have the replica id"),
             ("--engine ftp://a:1", "use http://HOST:PORT"),
             ("--engine http://a:1 --address ftp://a:1", "--address"),
+            ("--engine http://a:1 --log-level warning", "expected error, warn, info"),
+            ("--engine http://a:1 --tenant=", "expected a name"),
+            ("--engine http://a:1 --events tcp://*:0", "expected an address as host:port"),
+            ("--engine http://a:1 --replay ipc:///events", "expected an address as host:port"),
             ("--engine http://a:1 --role some", "use both, prefill or decode"),
         ] {
             let error = prefixd_net::error_chain(&*engines(flags).unwrap_err());

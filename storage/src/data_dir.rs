@@ -136,7 +136,7 @@ pub enum DataDirError {
     #[error(
         "{}: a restore into this directory did not finish: run `prefixd restore FILE --data-dir {}` again, or empty \
          the directory",
-        path.display(), path.display()
+        path.display(), shell_word(path)
     )]
     UnfinishedRestore {
         /// Path of the directory.
@@ -381,6 +381,11 @@ fn take_lock(path: &Path) -> Result<File, DataDirError> {
         io::ErrorKind::WouldBlock => DataDirError::InUse { path: path.to_owned() },
         _ => DataDirError::Io { path: lock_path, source },
     })
+}
+
+/// Returns a path as one word of a shell command. Quoting fails only for a NUL, which no path has.
+fn shell_word(path: &Path) -> String {
+    shlex::try_quote(&path.to_string_lossy()).unwrap_or_default().into_owned()
 }
 
 #[cfg(test)]

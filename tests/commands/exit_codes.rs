@@ -91,3 +91,13 @@ async fn without_a_router_ctl_engine_names_the_command_that_lists_replicas() {
     output.assert_refused(&["runs only the index", "`prefixd ctl replicas`"]);
     server.stop().await;
 }
+
+#[test]
+fn an_empty_variable_counts_as_unset() {
+    let unreachable = ports::reserve_addr().to_string();
+    let mut sidecar = std::process::Command::new(prefixd_harness::binary());
+    sidecar.args(["sidecar", "--check", "--timeout=100ms", "--engine", &unreachable, "--server", &unreachable]);
+    sidecar.envs(["PREFIXD_MODEL", "PREFIXD_EVENTS", "PREFIXD_ADDRESS", "PREFIXD_LOG_LEVEL"].map(|name| (name, "")));
+    let output = sidecar.output().unwrap();
+    assert_eq!(output.status.code(), Some(1), "{}", String::from_utf8_lossy(&output.stderr));
+}

@@ -1,15 +1,18 @@
 //! Files of a model's folder, apart from the tokenizer: chat templates and special tokens.
 
 use crate::LoadError;
+use prefixd_net::read_text;
 use serde_json::Value;
 use std::collections::HashMap;
 use std::path::Path;
-use std::{fs, io};
+use std::{fs::File, io};
 
 /// Name of the template for requests with tools. Without it, the default template renders them.
 pub(super) const TOOL_USE_TEMPLATE: &str = "tool_use";
 /// Name of the template for all other requests.
 pub(super) const DEFAULT_TEMPLATE: &str = "default";
+/// Maximum size of a file of a model.
+const MAX_FILE_BYTES: usize = 1 << 30;
 
 /// Chat templates and special tokens of a model.
 #[derive(Debug, Default)]
@@ -28,16 +31,22 @@ pub(super) struct SpecialToken {
 }
 
 impl ModelFiles {
-    /// Reads the files of a folder. Each may be missing. If several define the same template, the first one wins.
+    /// Reads the files of a folder. Each may be missing. If several define the same name, the first one wins.
     pub(super) fn read(folder: &Path) -> Result<Self, LoadError> {
         let mut files = Self::default();
         files.add_template_file(DEFAULT_TEMPLATE, &folder.join("chat_template.jinja"))?;
         files.add_template_file(TOOL_USE_TEMPLATE, &folder.join("additional_chat_templates/tool_use.jinja"))?;
-        if let Some(config) = read_json(&folder.join("tokenizer_config.json"))? {
-            files.add_templates(&config);
-            files.add_special_tokens(&config);
-            files.add_special_tokens(&config["extra_special_tokens"]);
+        let config = read_json(&folder.join("tokenizer_config.json"))?.unwrap_or_default();
+        files.add_templates(&config);
+        // transformers prefers this older file, unless the configuration lists the added tokens.
+        if config.get("added_tokens_decoder").is_none()
+            && let Some(map) = read_json(&folder.join("special_tokens_map.json"))?
+        {
+            files.add_special_tokens(&map);
+            files.add_special_tokens(&map["extra_special_tokens"]);
         }
+        files.add_special_tokens(&config);
+        files.add_special_tokens(&config["extra_special_tokens"]);
         if let Some(config) = read_json(&folder.join("chat_template.json"))? {
             files.add_templates(&config);
         }
@@ -78,6 +87,7 @@ impl ModelFiles {
         let Some(fields) = config.as_object() else { return };
         for (name, token) in fields {
             if name.ends_with("_token")
+                && self.special_tokens.iter().all(|known| known.name != *name)
                 && let Some(text) = token.as_str().or_else(|| token["content"].as_str())
             {
                 self.special_tokens.push(SpecialToken { name: name.clone(), text: text.to_owned() });
@@ -86,9 +96,14 @@ impl ModelFiles {
     }
 }
 
+/// Reads a file of a model.
+pub(super) fn read_file(path: &Path) -> io::Result<String> {
+    read_text(File::open(path)?, MAX_FILE_BYTES)
+}
+
 /// Reads a file; `None` if it doesn't exist.
 fn read(path: &Path) -> Result<Option<String>, LoadError> {
-    match fs::read_to_string(path) {
+    match read_file(path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(LoadError::new(path, error)),
@@ -98,4 +113,25 @@ fn read(path: &Path) -> Result<Option<String>, LoadError> {
 fn read_json(path: &Path) -> Result<Option<Value>, LoadError> {
     let Some(text) = read(path)? else { return Ok(None) };
     serde_json::from_str(&text).map(Some).map_err(|error| LoadError::new(path, error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn special_tokens_come_from_the_same_files_as_in_transformers() {
+        for (config, expected) in [
+            ("{}", "<map>"),
+            (r#"{"bos_token": "<config>"}"#, "<map>"),
+            (r#"{"bos_token": "<config>", "added_tokens_decoder": {}}"#, "<config>"),
+        ] {
+            let folder = tempfile::tempdir().unwrap();
+            std::fs::write(folder.path().join("tokenizer_config.json"), format!("\u{feff}{config}")).unwrap();
+            let map = r#"{"bos_token": {"content": "<map>"}}"#;
+            std::fs::write(folder.path().join("special_tokens_map.json"), map).unwrap();
+            let tokens = ModelFiles::read(folder.path()).unwrap().special_tokens;
+            assert_eq!(tokens.iter().map(|token| token.text.as_str()).collect::<Vec<_>>(), [expected], "{config}");
+        }
+    }
 }

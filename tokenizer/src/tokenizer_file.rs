@@ -1,5 +1,6 @@
 //! Loads `tokenizer.json`, and estimates the memory that this takes.
 
+use crate::model_files::read_file;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -12,7 +13,7 @@ const SPACE: char = '▁';
 /// Memory of a loaded tokenizer, for each byte of its file that isn't whitespace.
 const RESIDENT_FACTOR: u64 = 4;
 /// The same for the peak while it loads.
-const PEAK_FACTOR: u64 = 15;
+const PEAK_FACTOR: u64 = 25;
 
 /// Estimated memory of tokenizers, in bytes.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
@@ -35,7 +36,7 @@ impl MemoryNeeds {
 
 /// Loads the tokenizer in a file.
 pub(super) fn load(path: &Path) -> Result<Tokenizer, Box<dyn Error + Send + Sync>> {
-    let mut file: Value = serde_json::from_slice(&fs::read(path)?)?;
+    let mut file: Value = serde_json::from_str(&read_file(path)?)?;
     if let Some(pattern) = word_pattern(&file) {
         file["pre_tokenizer"] =
             json!({"type": "Split", "pattern": {"Regex": pattern}, "behavior": "Isolated", "invert": false});

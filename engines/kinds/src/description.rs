@@ -48,6 +48,8 @@ pub struct Description {
     pub advice: Vec<Advice>,
     /// Start of the process in seconds since the Unix epoch, if reported.
     pub started_at: Option<f64>,
+    /// Largest difference between two such times of one engine, whose processes each report their own, in seconds.
+    pub start_spread_seconds: f64,
 }
 
 impl Description {

@@ -44,6 +44,9 @@ const PROFILE: Profile = Profile {
     ..Profile::PLAIN
 };
 
+/// Time within which SGLang starts all its tokenizer workers. A restart of the engine takes longer.
+const WORKER_START_SECONDS: f64 = 10.0;
+
 pub(crate) struct Sglang;
 
 /// SGLang's `/server_info`.
@@ -54,6 +57,7 @@ struct ServerInfo {
     disaggregation_bootstrap_port: Lenient<u16>,
     disable_radix_cache: Lenient<bool>,
     schedule_policy: Lenient<String>,
+    tokenizer_worker_num: Lenient<u32>,
     kv_events: Lenient<SglangEvents>,
 }
 
@@ -273,6 +277,9 @@ impl ServerInfo {
 fn read_server_info(engine: &mut Description, info: ServerInfo, host: &str) -> Result<(), TooManyRanks> {
     engine.phase = info.phase();
     engine.bootstrap_port = info.bootstrap_port();
+    if info.tokenizer_worker_num.0.is_some_and(|workers| workers > 1) {
+        engine.start_spread_seconds = WORKER_START_SECONDS;
+    }
     if let Some(version) = info.version.0 {
         engine.version = shortened(&version);
     }

@@ -20,6 +20,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::Range;
 
 const METRICS: &str = "/metrics";
 const VERSION: &str = "/version";
@@ -211,7 +212,10 @@ fn read_sockets(engine: &mut Description, page: &[u8], host: &str) -> Result<(),
         let Some(endpoint) = source.endpoint.0 else { continue };
         let is_on = source.enable_kv_cache_events.0 == Some(true) && source.publisher.0.as_deref() != Some("null");
         let Some(rank) = rank.parse::<u32>().ok().filter(|_| is_on) else { continue };
-        let may_listen = match direction(&endpoint) {
+        // An operator who has picked the port for replays has probably also picked that for events.
+        let has_picked_port = source.replay_endpoint.0.as_ref().is_some_and(|address| address.contains('*'));
+        let first_port = if has_picked_port { FIRST_EPHEMERAL_PORT } else { FIRST_TUNED_PORT };
+        let may_listen = match direction(&endpoint, first_port) {
             Direction::Listens => true,
             Direction::Connects => false,
             // Ranks with different addresses run on different hosts.
@@ -230,9 +234,12 @@ fn read_sockets(engine: &mut Description, page: &[u8], host: &str) -> Result<(),
     Ok(())
 }
 
-/// Lowest port that Linux chooses for `tcp://*:0` by default. A lower port was set by the operator, and whatever listens
-/// there may be another engine.
+/// Lowest port that Linux chooses for `tcp://*:0` by default.
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
+/// The same on hosts that are tuned for many connections.
+const FIRST_TUNED_PORT: u16 = 1_024;
+/// The ports around the defaults for events and replays, which operators pick.
+const USUAL_PORTS: Range<u16> = 5_500..6_000;
 
 /// What vLLM does with the endpoint that it reports for its events.
 #[derive(Debug, PartialEq)]
@@ -245,10 +252,11 @@ enum Direction {
 }
 
 /// Follows `ZmqEventPublisher` in vLLM's `distributed/kv_events.py`, which binds if an endpoint contains `*` or `::`.
-fn direction(endpoint: &str) -> Direction {
+fn direction(endpoint: &str, first_ephemeral_port: u16) -> Direction {
     let Some(address) = endpoint.strip_prefix("tcp://") else { return Direction::Listens };
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
-    let is_ephemeral = port.parse::<u16>().is_ok_and(|port| port >= FIRST_EPHEMERAL_PORT);
+    // Any other port was set by the operator, and whatever listens there may be another engine.
+    let is_ephemeral = port.parse().is_ok_and(|port: u16| port >= first_ephemeral_port && !USUAL_PORTS.contains(&port));
     match host_ip(host) {
         Some(ip) if !ip.is_unspecified() && is_ephemeral => Direction::Either(ip),
         _ if address.contains('*') || address.contains("::") => Direction::Listens,
@@ -303,8 +311,11 @@ mod tests {
             ("tcp://[fd00::7]:41000", either("fd00::7")),
             ("tcp://[fd00:1:2:3:4:5:6:7]:41000", either("fd00:1:2:3:4:5:6:7")),
         ] {
-            assert_eq!(direction(endpoint), expected, "{endpoint}");
+            assert_eq!(direction(endpoint, FIRST_EPHEMERAL_PORT), expected, "{endpoint}");
+            assert_eq!(direction(endpoint, 1_024), expected, "{endpoint}");
         }
+        assert_eq!(direction("tcp://10.0.0.7:9000", FIRST_EPHEMERAL_PORT), Direction::Connects);
+        assert_eq!(direction("tcp://10.0.0.7:9000", 1_024), either("10.0.0.7"));
     }
 
     /// The events of an engine with two ranks.
@@ -325,6 +336,7 @@ mod tests {
         assert_eq!(events(["tcp://*:5557", "tcp://*:5558"]), expected);
         let expected = Events::On([(0, sockets(41_000)), (1, sockets(42_000))].into());
         assert_eq!(events(["tcp://10.0.0.7:41000", "tcp://10.0.0.7:42000"]), expected);
+        assert!(matches!(events(["tcp://10.0.0.7:1100", "tcp://10.0.0.7:9000"]), Events::On(_)));
         assert!(matches!(events(["tcp://10.0.0.7:41000", "tcp://10.0.0.8:42000"]), Events::Outgoing(_)));
     }
 }

@@ -79,10 +79,13 @@ struct Connection {
     may_change_ports: bool,
     /// Start of the process at the last successful discovery, if the engine stated whether it publishes events.
     described_start: Option<f64>,
+    created_at: Instant,
     /// Time of the latest reading of the metrics.
     metrics_at: Instant,
     /// Latest start of the engine's process according to its metrics, in seconds since the Unix epoch.
     started_at: Option<f64>,
+    /// See [`Description::start_spread_seconds`].
+    start_spread_seconds: f64,
 }
 
 /// Reports an engine until `stop` is cancelled. After a panic in any of its tasks, it starts again.
@@ -132,8 +135,10 @@ impl Connection {
             kind: Kind::Unknown,
             may_change_ports: false,
             described_start: None,
+            created_at: Instant::now(),
             metrics_at: Instant::now(),
             started_at: None,
+            start_spread_seconds: 0.0,
         }
     }
 
@@ -161,9 +166,14 @@ impl Connection {
     /// True if the node's reading of the metrics shows that another discovery would find no events either.
     fn still_lacks_events(&self) -> bool {
         let Some(reading) = self.cluster.load_reading() else { return false };
-        let is_same_process = self.described_start.is_some() && self.described_start == reading.metrics.started_at;
+        let is_same_process = self.is_same_start(self.described_start, reading.metrics.started_at);
         let never_has_events = self.kind.profile().events_flag.is_none();
         self.lacks_events && reading.kind == self.kind && (is_same_process || never_has_events)
+    }
+
+    /// True if both start times are known, and belong to the same run of the engine.
+    fn is_same_start(&self, one: Option<f64>, other: Option<f64>) -> bool {
+        one.zip(other).is_some_and(|(one, other)| (one - other).abs() <= self.start_spread_seconds)
     }
 
     /// Time until the next discovery of an engine that isn't reported.
@@ -179,7 +189,7 @@ impl Connection {
 
     /// Discovers the engine, and starts and stops the tasks of its ranks accordingly.
     async fn discover(&mut self) {
-        let engine = match self.describe().await {
+        let mut engine = match self.describe().await {
             Ok(engine) => engine,
             // Some engines don't respond during a prefill, so a timeout doesn't indicate that an engine has changed.
             Err(error) if self.lacks_events && error.is_timeout() => return,
@@ -190,6 +200,11 @@ impl Connection {
             }
         };
         self.kind = engine.kind;
+        self.start_spread_seconds = engine.start_spread_seconds;
+        // The identity must not change with the process that has answered.
+        if self.is_same_start(self.started_at, engine.started_at) {
+            engine.started_at = self.started_at;
+        }
         self.may_change_ports = engine.socket_ip.is_some();
         self.described_start = engine.started_at.filter(|_| engine.has_told_sockets);
         self.lacks_events = self.settings.sockets(&engine).is_empty();
@@ -291,7 +306,7 @@ impl Connection {
         let State { file, saved } = state;
         let mut reporter = match saved.filter(|_| !self.has_failed) {
             Some(Saved { started_at, position, map }) => {
-                let is_same_process = started_at.is_some() && started_at == identity.started_at;
+                let is_same_process = self.is_same_start(started_at, identity.started_at);
                 subscription.resume_after(position, is_same_process);
                 Reporter::with_map(map, identity.clone(), Instant::now())
             }
@@ -341,10 +356,14 @@ impl Connection {
                 let is_silent = rank.silence.update(values.computed_tokens(), values.block_tokens, messages);
                 rank.counters.silent.set(i64::from(is_silent && !values.is_prefix_caching_off));
             }
-            rank.stats.send_replace(values.map(|values| rank.tracker.update(values, seconds).with_start(started_at)));
+            let stats = values.map(|values| rank.tracker.update(values, seconds));
+            rank.stats.send_replace(stats.map(|stats| stats.with_ages(started_at, self.created_at.elapsed())));
             rank.counters.prefill_rate.set(rank.tracker.prefill_rate() as i64);
         }
         let Some(started_at) = started_at else { return };
+        if self.is_same_start(self.started_at, Some(started_at)) {
+            return;
+        }
         if self.started_at.is_some_and(|before| started_at > before) {
             for rank in self.ranks.values() {
                 rank.restarted.notify_one();
@@ -417,6 +436,25 @@ mod tests {
     use prefixd_test_support::ports::reserve_addr;
     use prefixd_test_support::stub_engine::StubEngine;
     use serde_json::json;
+
+    #[tokio::test]
+    async fn the_tokenizer_workers_of_sglang_are_one_process() {
+        let engine = StubEngine::start();
+        engine.set_page("/v1/models", json!({"data": [{"id": "m", "owned_by": "sglang"}]}));
+        engine.set_page("/server_info", json!({"tokenizer_worker_num": 3}));
+        let flags = Target::augment_args(clap::Command::new("sidecar")).get_matches_from(["sidecar"]);
+        let cluster = RemoteCluster::new(Target::from_arg_matches(&flags).unwrap()).unwrap();
+        let settings = EngineSettings::new(EngineApi::new(&engine.url(), None).unwrap());
+        let mut connection = Connection::new(settings, Arc::new(cluster), Arc::default());
+        connection.discover().await;
+        for (started_at, is_restart) in [(100.2, false), (100.5, false), (99.9, false), (160.0, true), (160.3, false)] {
+            let load = json!({"num_running_reqs": 0, "num_waiting_reqs": 0, "token_usage": 0.0});
+            engine.set_page("/v1/loads", json!({"process_start_time": started_at, "loads": [load]}));
+            connection.discovered_at = Some(Instant::now());
+            connection.read_metrics().await;
+            assert_eq!(connection.discovered_at.is_none(), is_restart, "{started_at}");
+        }
+    }
 
     #[tokio::test]
     async fn each_discovery_and_each_reading_of_the_metrics_reaches_the_rank() {

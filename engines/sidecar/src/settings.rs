@@ -7,6 +7,7 @@ use crate::reporter::{Identity, REPORT_INTERVAL};
 use prefixd_index::limits::MAX_REGISTRATION_BYTES;
 use prefixd_kinds::description::{Description, Events, Phase, Sockets};
 use prefixd_net::BaseUrl;
+use prefixd_proto::engines::MAX_OTHER_NAMES;
 use prefixd_proto::inferencecache::RegisteredReplica;
 use prefixd_proto::inferencecache::registered_replica::Role;
 use std::collections::BTreeMap;
@@ -177,7 +178,9 @@ impl EngineSettings {
 
     /// Returns the registration of one of the data-parallel `ranks`.
     pub fn identity(&self, engine: &Description, rank: u32, ranks: &BTreeMap<u32, Sockets>) -> Identity {
-        let model = self.model.clone().or_else(|| engine.models.first().cloned());
+        let model = self.model.clone().or_else(|| engine.models.first().cloned()).unwrap_or_default();
+        // A name that the engine doesn't list replaces the engine's names.
+        let names = if engine.models.contains(&model) { engine.models.as_slice() } else { &[] };
         let suffix = if ranks.len() > 1 { format!("-dp{rank}") } else { String::new() };
         let role = match engine.phase {
             Some(Phase::Prefill) => Role::Prefill,
@@ -186,7 +189,8 @@ impl EngineSettings {
         };
         Identity {
             tenant_id: self.tenant.clone(),
-            model_id: model.unwrap_or_default(),
+            other_names: names.iter().filter(|name| **name != model).take(MAX_OTHER_NAMES).cloned().collect(),
+            model_id: model,
             started_at: engine.started_at,
             has_peer_tier: engine.has_peer_tier,
             ranks: u32::try_from(ranks.len()).unwrap_or(u32::MAX),

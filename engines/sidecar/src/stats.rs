@@ -22,11 +22,13 @@ pub struct EngineStats {
 }
 
 impl EngineStats {
-    /// Sets the age of the counters from the start of the engine's process, in seconds since the Unix epoch.
-    pub fn with_start(mut self, started_at: Option<f64>) -> Self {
+    /// Sets the age of the counters from the start of the engine's process, in seconds since the Unix epoch, and
+    /// the time for which they have been read.
+    pub fn with_ages(mut self, started_at: Option<f64>, read_for: std::time::Duration) -> Self {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
         if let Some(counters) = &mut self.counters {
             counters.age_ms = started_at.filter(|at| *at <= now).map(|at| ((now - at) * 1_000.0) as u64);
+            counters.producer_age_ms = u64::try_from(read_for.as_millis()).ok();
         }
         self
     }
@@ -91,7 +93,7 @@ fn counters(metrics: &RankMetrics) -> Option<CacheCounters> {
         queried_tokens: (metrics.queries() - transferred) as u64,
         found_tokens: (metrics.hit_tokens + metrics.second_tier_hit_tokens - transferred) as u64,
         unreported_tokens: metrics.external_hit_tokens() as u64,
-        age_ms: None,
+        ..CacheCounters::default()
     })
 }
 
@@ -155,7 +157,12 @@ sglang:page_size{model_name="m"} 16.0
         let EngineStats { stats, counters } = tracker.update(rank, 1.0);
         assert_eq!(
             counters,
-            Some(CacheCounters { queried_tokens: 1_000, found_tokens: 260, unreported_tokens: 10, age_ms: None })
+            Some(CacheCounters {
+                queried_tokens: 1_000,
+                found_tokens: 260,
+                unreported_tokens: 10,
+                ..Default::default()
+            })
         );
         assert_eq!((stats.running_requests, stats.waiting_requests), (Some(3), Some(1)));
         assert_eq!((stats.t2_hit_tokens, stats.t2_query_tokens, stats.kv_capacity_tokens), (10, 40, Some(2080)));
@@ -187,14 +194,16 @@ sglang:page_size{model_name="m"} 16.0
     fn hits_in_a_shared_store_are_marked_and_transfers_are_no_hits() {
         let counters_of = |kind, page: String| counters(&parse(kind, &page).unwrap().ranks[&0]);
         let with_store = format!("{SGLANG}sglang:cached_tokens_total{{cache_source=\"storage\"}} 20.0\n");
-        let expected = CacheCounters { queried_tokens: 100, found_tokens: 90, unreported_tokens: 20, age_ms: None };
+        let expected =
+            CacheCounters { queried_tokens: 100, found_tokens: 90, unreported_tokens: 20, ..Default::default() };
         assert_eq!(counters_of(Kind::Sglang, with_store), Some(expected));
 
         let with_transfers = |tokens: u32| {
             let hits = format!("vllm:external_prefix_cache_hits_total{{engine=\"0\"}} {tokens}");
             format!("{VLLM}{hits}\nvllm:prompt_tokens_cached_by_source_total{{engine=\"0\",source=\"p2p\"}} {tokens}\n")
         };
-        let expected = CacheCounters { queried_tokens: 900, found_tokens: 250, unreported_tokens: 0, age_ms: None };
+        let expected =
+            CacheCounters { queried_tokens: 900, found_tokens: 250, unreported_tokens: 0, ..Default::default() };
         assert_eq!(counters_of(Kind::Vllm, with_transfers(100)), Some(expected));
         assert_eq!(counters_of(Kind::Vllm, with_transfers(740)), None);
     }

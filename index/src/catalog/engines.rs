@@ -170,6 +170,15 @@ impl EngineCatalog {
         range_of(&self.by_id, |engine| (&*engine.id().tenant, &*engine.id().model).cmp(&(tenant, model))).iter()
     }
 
+    /// True if the engine of a replica serves its model also under `name`.
+    pub(crate) fn has_other_name(&self, tenant: &str, model: &str, replica: &str, name: &str) -> bool {
+        let found = self.by_id.binary_search_by(|engine| {
+            let id = engine.id();
+            (&*id.tenant, &*id.model, &*id.replica).cmp(&(tenant, model, replica))
+        });
+        found.is_ok_and(|at| self.by_id[at].has_other_name(name))
+    }
+
     /// Engines of a scope, sorted by replica.
     pub(crate) fn of_scope(&self, scope: ScopeNames<'_>) -> &[Arc<SharedEngine>] {
         range_of(&self.by_scope, |engine| engine.scope().cmp(&scope))
@@ -298,6 +307,10 @@ impl SharedEngine {
             state.last_report_us = state.last_report_us.max(heartbeat.current_us);
         }
         state
+    }
+
+    pub(crate) fn has_other_name(&self, name: &str) -> bool {
+        self.heartbeat.load().as_ref().is_some_and(|heartbeat| heartbeat.other_names.iter().any(|other| other == name))
     }
 
     /// Returns the stats of the latest heartbeat.

@@ -6,6 +6,7 @@ pub(crate) mod directory;
 pub(crate) mod engines;
 pub(crate) mod live_stats;
 pub(crate) mod names;
+pub(crate) mod other_names;
 pub(crate) mod pressure_cell;
 pub(crate) mod same_name;
 pub(crate) mod seeded_hash;

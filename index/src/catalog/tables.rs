@@ -8,6 +8,7 @@ use crate::catalog::counter::Counter;
 use crate::catalog::directory::ReplicaDirectory;
 use crate::catalog::engines::EngineCatalog;
 use crate::catalog::names::{Domain, Model, Partition, Replica, ReplicaBlockSize, Scope, ScopedReplica, Tenant};
+use crate::catalog::other_names::OtherNames;
 use crate::catalog::seeded_hash::SeededHash;
 use crate::catalog::settings::LookupSettings;
 use crate::overrides::EngineOverrides;
@@ -37,6 +38,8 @@ pub(crate) struct Tables {
     pub(crate) engines: ArcSwap<EngineCatalog>,
     /// Number of heartbeats that were recorded.
     pub(crate) heartbeat_count: AtomicU64,
+    /// Further names of the registered models. Heartbeats change them.
+    pub(crate) other_names: ArcSwap<OtherNames>,
     /// Engines that operators have added, drained or removed.
     pub(crate) overrides: ArcSwap<EngineOverrides>,
     /// Prompt templates.
@@ -65,6 +68,7 @@ impl Tables {
             block_sizes: HashMap::with_hasher(SeededHash(hash_seed)),
             engines: ArcSwap::default(),
             heartbeat_count: AtomicU64::default(),
+            other_names: ArcSwap::default(),
             overrides: ArcSwap::default(),
             templates: ArcSwap::default(),
             settings: ArcSwap::default(),

@@ -98,6 +98,30 @@ pub(crate) fn cache_state(tables: &Tables, tenant: &str, model: &str) -> CacheSt
     if tenant == RESERVED_TENANT {
         return CacheState::default();
     }
+    let mut state = state_of_model(tables, tenant, model);
+    let catalog = tables.engines.load();
+    for other in tables.other_names.load().models(tenant, model) {
+        let CacheState { replicas, total_prefixes, engines } = state_of_model(tables, tenant, other);
+        let has_name = |replica: &str| catalog.has_other_name(tenant, other, replica, model);
+        if engines.iter().any(|summary| has_name(replica_of(summary))) {
+            state.total_prefixes += total_prefixes;
+        }
+        state.replicas.extend(replicas.into_iter().filter(|(replica, _)| has_name(replica)));
+        state.engines.extend(engines.into_iter().filter(|summary| has_name(replica_of(summary))));
+    }
+    // An engine can have a sidecar for each of its names.
+    state.replicas.sort_by(|a, b| a.0.cmp(&b.0));
+    state.replicas.dedup_by(|a, b| a.0 == b.0);
+    state.engines.sort_by(|a, b| replica_of(a).cmp(replica_of(b)));
+    state.engines.dedup_by(|a, b| replica_of(a) == replica_of(b));
+    state
+}
+
+fn replica_of(summary: &EngineSummary) -> &str {
+    &summary.engine.registration.id.replica
+}
+
+fn state_of_model(tables: &Tables, tenant: &str, model: &str) -> CacheState {
     let catalog = tables.engines.load();
     let now_us = tables.status.load().time_us;
     let engines = catalog.of_model(tenant, model).map(|engine| catalog.summary(engine, now_us)).collect();

@@ -1,6 +1,7 @@
 //! Heartbeats of registered engines, which reach a node outside the log. Lookups and aggregates show them, but applying
 //! the log never reads them, and neither the digest nor a snapshot has them.
 
+use crate::catalog::other_names::OtherNames;
 use crate::catalog::tables::Tables;
 use crate::delta::Heartbeat;
 use crate::engine::{EngineStatus, ReplicaId};
@@ -25,6 +26,10 @@ pub(crate) fn record(tables: &Tables, id: &ReplicaId, heartbeat: Heartbeat) -> R
     }
     let heartbeat = Arc::new(heartbeat);
     registered.heartbeat.store(Some(Arc::clone(&heartbeat)));
+    let is_listed = |name: &String| tables.other_names.load().models(&id.tenant, name).any(|model| *model == id.model);
+    if !heartbeat.other_names.iter().all(is_listed) {
+        tables.other_names.rcu(|_| OtherNames::of(&tables.engines.load()));
+    }
     // Pairs with the load in `View::heartbeat_count`: a reader that sees the new count also sees the store above.
     tables.heartbeat_count.fetch_add(1, Ordering::Release);
 

@@ -239,7 +239,7 @@ impl View {
     /// The latest heartbeat of a registered engine.
     pub fn heartbeat(&self, id: &ReplicaId) -> Option<Heartbeat> {
         let heartbeat = self.tables.engines.load().get(id)?.heartbeat.load_full()?;
-        Some(*heartbeat)
+        Some(Arc::unwrap_or_clone(heartbeat))
     }
 
     /// The latest heartbeat of each engine.
@@ -248,10 +248,63 @@ impl View {
         let mut heartbeats = Vec::new();
         for engine in engines.iter() {
             if let Some(heartbeat) = engine.heartbeat.load().as_deref() {
-                heartbeats.push((engine.id().clone(), *heartbeat));
+                heartbeats.push((engine.id().clone(), heartbeat.clone()));
             }
         }
         heartbeats
+    }
+
+    /// True if an engine serves `name` besides its model, according to its heartbeat.
+    pub fn is_other_name(&self, tenant: &str, name: &str) -> bool {
+        !self.models_with_other_name(tenant, name).is_empty()
+    }
+
+    fn models_with_other_name(&self, tenant: &str, name: &str) -> Vec<String> {
+        let is_current = |model: &&String| {
+            self.tables.engines.load().of_model(tenant, model).any(|engine| engine.has_other_name(name))
+        };
+        self.tables.other_names.load().models(tenant, name).filter(is_current).cloned().collect()
+    }
+
+    /// All models whose engines serve `name`, with `name` itself if the tenant has it or no other. Never empty.
+    pub fn models_of_name(&self, tenant: &str, name: &str) -> Vec<String> {
+        let mut models = self.models_with_other_name(tenant, name);
+        let is_reported = self.tables.domain(tenant, name, &self.tables.names.guard()).is_some()
+            || self.tables.engines.load().of_model(tenant, name).next().is_some();
+        if is_reported || models.is_empty() {
+            models.insert(0, name.to_owned());
+        }
+        models
+    }
+
+    /// Like [`Self::explain`], for the model that has the longest match among the engines that serve the request's name.
+    pub fn explain_by_name<B: AsRef<[u8]>>(
+        &self,
+        request: &LookupRequest<'_, B>,
+        now_us: u64,
+        config: &RankConfig,
+    ) -> Explanation {
+        let explain = |model: &String| {
+            let mut explanation = self.explain(&LookupRequest { model, ..*request }, now_us, config);
+            let serves = |replica: &str| self.serves_name(request.tenant, model, replica, request.model);
+            explanation.replicas.retain(|matched| serves(&matched.replica));
+            explanation.gaps.retain(|gap| serves(&gap.replica));
+            let answer = &mut explanation.answer;
+            let had_hint = !answer.scores.is_empty();
+            answer.scores.retain(|score| serves(&score.replica));
+            if had_hint && answer.scores.is_empty() {
+                (answer.reason, answer.gate) = (crate::Reason::NoHint, Some(crate::Gate::NoMatch));
+            }
+            explanation
+        };
+        let longest_match = |one: &Explanation| one.replicas.iter().map(|matched| matched.matched_tokens).max();
+        let models = self.models_of_name(request.tenant, request.model);
+        models.iter().map(explain).max_by_key(longest_match).expect("a name has at least one model")
+    }
+
+    /// True if a replica that is reported under `model` serves `name`.
+    pub fn serves_name(&self, tenant: &str, model: &str, replica: &str, name: &str) -> bool {
+        model == name || self.tables.engines.load().has_other_name(tenant, model, replica, name)
     }
 
     /// True if an engine must send a report in this epoch, whose delta is logged even if it has no changes.

@@ -69,6 +69,25 @@ async fn a_private_ca_vouches_for_valid_certificates_only() {
 }
 
 #[tokio::test]
+async fn a_ca_file_may_be_the_server_s_own_certificate() {
+    let certificate = self_signed(HOST, |_| {});
+    for (ca, is_accepted) in [(&certificate.cert, true), (&self_signed(HOST, |_| {}).cert, false)] {
+        let client = HttpClient::with_tls(Some(crate::client_config_from_ca(ca.as_bytes()).unwrap()));
+        let response = client.get(&serve(&certificate).await, "/").send(Duration::from_secs(60)).await;
+        assert_eq!(response.is_ok(), is_accepted);
+    }
+}
+
+#[test]
+fn an_encrypted_key_is_named_as_such() {
+    let file =
+        |text: &str| crate::FileContent { file: crate::FlagFile { flag: "f", path: "f".into() }, bytes: text.into() };
+    let TestCertificate { cert, key } = self_signed(HOST, |_| {});
+    let parsed = crate::Identity::parse(&file(&cert), &file(&key.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY")));
+    assert!(parsed.err().unwrap().to_string().contains("the key is encrypted"));
+}
+
+#[tokio::test]
 async fn a_trusted_self_signed_certificate_is_accepted() {
     for certificate in [self_signed(HOST, |_| {}), self_signed(HOST, |params| params.is_ca = IsCa::NoCa)] {
         request(&certificate, &(TestCa::new().pem() + &certificate.cert)).await.unwrap();

@@ -140,7 +140,7 @@ pub fn tier_name(tier: i32) -> String {
 
 /// Formats bytes in hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(bytes)
 }
 
 /// Converts an `f32` to the shortest JSON number that rounds to it: 0.1 rather than 0.10000000149011612.

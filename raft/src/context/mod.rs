@@ -152,7 +152,8 @@ impl Context {
         if may_be_due_to_disk && let Some(problem) = self.disk_space.problem() {
             return problem;
         }
-        format!("this node belongs to no cluster yet: {}", self.unready_reason().unwrap_or_default())
+        let reason = self.disk_space.fullness().or_else(|| self.unready_reason()).unwrap_or_default();
+        format!("this node belongs to no cluster yet: {reason}")
     }
 
     /// A copy of openraft's metrics, while Raft is running.

@@ -140,7 +140,7 @@ impl Health {
             wall_us,
             stale_ms,
             ready: unready_reason.is_none(),
-            problem: unready_reason.or_else(|| self.disk_problem()),
+            problem: unready_reason.or_else(|| self.disk_problem()).or_else(|| self.context.disk_space.fullness()),
             feature_level: summary.meta.feature_level,
             queue_bytes: self.write.pending_bytes() as u64,
             sweeps: summary.sweeps,

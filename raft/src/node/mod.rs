@@ -268,7 +268,7 @@ impl Node {
         let config = &self.inner.context.config;
         let media = lookups::media(lookup);
         let request = lookups::request(lookup, &lookup.block_hashes, &media, config.max_token_ids);
-        explanations::response(self.view().explain(&request, self.now_us(), &config.rank))
+        explanations::response(self.view().explain_by_name(&request, self.now_us(), &config.rank))
     }
 
     /// Cluster time in microseconds since the Unix epoch. Never runs backwards on a node. Cheap.
@@ -407,6 +407,11 @@ impl Node {
     /// Explains to an operator why this node isn't ready. Returns `None` if it is ready.
     pub fn unready_reason(&self) -> Option<String> {
         self.inner.context.unready_reason()
+    }
+
+    /// Describes for callers why this node takes no part in a cluster.
+    pub fn no_raft_reason(&self) -> String {
+        self.inner.context.no_raft_reason()
     }
 
     /// True once the node has begun to stop, on request or after a failure.

@@ -3,6 +3,7 @@
 use crate::member::quorum;
 use crate::write::dispatcher::Dispatcher;
 use crate::write::error::{CommittedCommand, NoDiskSpace, ProposeError, ProposeResult, SubmitError, Unavailable};
+use crate::write::refusal::Refusal;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::ReadPolicy;
 use prefixd_index::command::Command;
@@ -12,6 +13,9 @@ impl Dispatcher {
     pub(crate) fn check_local(&self) -> Result<(), SubmitError> {
         self.check_local_disk()?;
         match self.refusal() {
+            Some(Refusal::NoCluster) => {
+                Err(Unavailable::NotReplicating { status: self.context.no_raft_reason() }.into())
+            }
             Some(refusal) => Err(Unavailable::RefusingWrites(refusal).into()),
             None => Ok(()),
         }

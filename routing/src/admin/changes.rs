@@ -6,6 +6,7 @@ use crate::engines::engine::Engine;
 use crate::engines::service::Service;
 use crate::pick::Role;
 use prefixd_index::overrides::{Action, EngineOverride};
+use prefixd_net::escape::shell_word;
 use std::sync::Arc;
 
 /// Age from which the drain or removal of an engine is forgotten if the engine no longer exists.
@@ -138,7 +139,8 @@ impl<'a> Edit<'a> {
                     if row.action == Action::Remove { ("removed", "add") } else { ("drained", "undrain") };
                 let name = &row.engine;
                 return Err(AdminError::Invalid(format!(
-                    "{name} is {state}: use `prefixd ctl engine {command} {name}`"
+                    "{name} is {state}: use `prefixd ctl engine {command} {}`",
+                    shell_word(name)
                 )));
             }
         }

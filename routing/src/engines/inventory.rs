@@ -551,10 +551,9 @@ fn describe_uncontacted(all: &[Registered], view: &View) {
     for of_engine in uncontacted.chunk_by(|a, b| a.engine.id == b.engine.id) {
         let registrations: Vec<_> = of_engine.iter().map(|one| &one.record.registration).collect();
         let heartbeats = registrations.iter().filter_map(|registration| view.heartbeat(&registration.id));
-        let ranks = heartbeats.max_by_key(|heartbeat| heartbeat.at_us).map(|heartbeat| {
-            heartbeat.first_rank..heartbeat.first_rank.saturating_add(heartbeat.ranks.min(MAX_STATED_RANKS))
-        });
-        of_engine[0].engine.describe(&registrations, ranks.unwrap_or_default());
+        let latest = heartbeats.max_by_key(|heartbeat| heartbeat.at_us).unwrap_or_default();
+        let ranks = latest.first_rank..latest.first_rank.saturating_add(latest.ranks.min(MAX_STATED_RANKS));
+        of_engine[0].engine.describe(&registrations, &latest.other_names, ranks);
     }
 }
 

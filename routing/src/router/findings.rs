@@ -9,6 +9,7 @@ use crate::finding_codes as codes;
 use crate::router::{PoolDemand, Router};
 use crate::tokenize::check::TokenizerState;
 use prefixd_index::engine::ReplicaId;
+use prefixd_net::escape::shell_word;
 use prefixd_proto::finding::{Finding, Severity};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -168,7 +169,7 @@ fn bypassed_pool(pools: &Pools) -> Option<Finding> {
     let (pool, _) =
         configured.find(|(_, replica)| replica.base_model().is_some_and(|model| models.contains(&model)))?;
     let problem = format!("the added engines of the default pool get the requests for the model of the pool {pool}");
-    let fix = format!("remove them, and add them again with --pool {pool}");
+    let fix = format!("remove them, and add them again with --pool {}", shell_word(pool));
     Some(Finding::new(Severity::Degraded, codes::POOL_BYPASSED, problem, fix))
 }
 

@@ -5,6 +5,7 @@
 //! status of the queried node.
 
 use crate::finding_codes as codes;
+use prefixd_net::escape::shell_word;
 use prefixd_proto::admin::{EngineCounts, ListMembersResponse, MemberStatus, StatusResponse};
 use prefixd_proto::finding::{Code, Finding, Severity};
 use prefixd_raft::UNKNOWN_STALE_MS;
@@ -250,8 +251,10 @@ fn unknown_findings(status: &StatusResponse, list: &ListMembersResponse) -> Opti
     // A missing voter has its own finding.
     let is_unknown = |member: &&MemberStatus| member.findings_unknown || (!member.voter && member.ready.is_none());
     let unknown: Vec<&MemberStatus> = list.members.iter().filter(is_unknown).collect();
-    let fix =
-        format!("run `prefixd ctl --admin {} status`; start or remove a node that is down", unknown.first()?.node_addr);
+    let fix = format!(
+        "run `prefixd ctl --admin {} status`; start or remove a node that is down",
+        shell_word(&unknown.first()?.node_addr)
+    );
     let problem = format!("{} can't read the findings of {}", status.node_name, join_names(&unknown));
     Some(Finding::new(Severity::Degraded, codes::FINDINGS_UNKNOWN, problem, fix))
 }
@@ -305,7 +308,7 @@ fn unready_member(status: &StatusResponse, member: &MemberStatus) -> Finding {
         let problem = format!("{name} is not ready: {}", status.unready_reason);
         return finding(problem, NO_FIX);
     }
-    let fix = format!("run `prefixd ctl --admin {} status` for the reason", member.node_addr);
+    let fix = format!("run `prefixd ctl --admin {} status` for the reason", shell_word(&member.node_addr));
     finding(format!("{name} is not ready"), &fix)
 }
 

@@ -457,7 +457,7 @@ fn idle_engines_do_not_hide_missed_hits() {
     fleet.hit_rate = 0.0;
     fleet.register(engine("idle"));
     fleet.look_up(request(&unique_prompt(0)));
-    assert_finding(&fleet.findings, "hits_missed", &["hit rate of 50%"]);
+    assert_finding(&fleet.findings, "hits_missed", &["hit rate of 25%"]);
 }
 
 #[test]

@@ -113,7 +113,7 @@ impl Traffic {
                 let rates = HitRates::of(lookups.asked, lookups.found, counts.engines, &reported);
                 let fix = model
                     .disagreement(&lookups, counts, late_tokens, view)
-                    .or_else(|| model.unindexed(&reported, view, now));
+                    .or_else(|| model.unindexed(&reported, view, now).filter(|_| rates.measured > rates.predicted));
                 missed_hits = fix.map(|fix| model.missed_hits(rates, fix));
             }
         }

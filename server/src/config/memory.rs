@@ -57,7 +57,7 @@ pub(crate) enum TooLittleMemory {
     )]
     ForSettings { node_mib: u64, needed_mib: u64 },
     #[error(
-        "this node has {node_mib} MiB of memory, but needs at least {needed_mib} MiB with the tokenizers in \
+        "this node has {node_mib} MiB of memory, but needs about {needed_mib} MiB with the tokenizers in \
          --tokenizer-models-dir: raise its memory limit, or remove the models that it doesn't need"
     )]
     WithTokenizers { node_mib: u64, needed_mib: u64 },
@@ -74,10 +74,10 @@ pub(crate) fn check(config: &Config) -> Result<(), TooLittleMemory> {
 fn check_tokenizers(node_bytes: u64, configured_bytes: u64, needs: MemoryNeeds) -> Result<(), TooLittleMemory> {
     let needed_bytes = (configured_bytes + BASE_BYTES + needs.resident_bytes).max(PROGRAM_BYTES + needs.peak_bytes);
     if needed_bytes > node_bytes {
-        return Err(TooLittleMemory::WithTokenizers {
-            node_mib: node_bytes / MIB,
-            needed_mib: needed_bytes.div_ceil(MIB),
-        });
+        // The default limits would take up to two thirds of any further memory.
+        let missing_bytes = (configured_bytes + BASE_BYTES + needs.resident_bytes).saturating_sub(node_bytes);
+        let needed_mib = needed_bytes.max(node_bytes + 3 * missing_bytes).div_ceil(MIB);
+        return Err(TooLittleMemory::WithTokenizers { node_mib: node_bytes / MIB, needed_mib });
     }
     Ok(())
 }
@@ -202,7 +202,7 @@ mod tests {
             check_tokenizers(512 * MIB, 300 * MIB, needs)
         };
         assert_eq!(check(100, 400), Ok(()));
-        assert_eq!(check(120, 400), Err(TooLittleMemory::WithTokenizers { node_mib: 512, needed_mib: 516 }));
+        assert_eq!(check(120, 400), Err(TooLittleMemory::WithTokenizers { node_mib: 512, needed_mib: 524 }));
         assert_eq!(check(100, 500), Err(TooLittleMemory::WithTokenizers { node_mib: 512, needed_mib: 516 }));
     }
 

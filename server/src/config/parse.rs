@@ -3,11 +3,12 @@
 
 #![expect(clippy::missing_errors_doc, reason = "all parsers fail in the same way, see above")]
 
+use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_net::BaseUrl;
 use prefixd_net::duration::{describe_range, parse_duration, parse_with_default_unit};
 use prefixd_raft::Peer;
 use std::fmt::Display;
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::num::NonZeroU16;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -23,6 +24,8 @@ pub enum Expected {
     /// A value with a fixed description, such as "a path".
     #[error("{0}")]
     Format(&'static str),
+    #[error("a name of 1 to {MAX_ID_BYTES} bytes")]
+    Id,
     #[error("{}", alternatives(.0))]
     OneOf(Vec<&'static str>),
     #[error("a whole number from {} to {}", .0.start(), .0.end())]
@@ -71,6 +74,19 @@ pub fn argument<T, E: Display>(parse: fn(&str) -> Result<T, E>) -> impl Fn(&str)
 /// Parses a text that isn't empty.
 pub fn text(given: &str) -> Parsed<String> {
     if given.is_empty() { Err(Expected::Format("a text that isn't empty")) } else { Ok(given.into()) }
+}
+
+/// Parses the name of a tenant, a model, a replica or a hash scheme, without the white space around it.
+pub fn id(given: &str) -> Parsed<String> {
+    match given.trim() {
+        id if (1..=MAX_ID_BYTES).contains(&id.len()) => Ok(id.into()),
+        _ => Err(Expected::Id),
+    }
+}
+
+/// Parses a name that selects something, and may be empty, without the white space around it.
+pub fn trimmed(given: &str) -> Parsed<String> {
+    Ok(given.trim().into())
 }
 
 /// Parses a path.
@@ -154,7 +170,15 @@ pub fn bind_addr(given: &str) -> Parsed<SocketAddr> {
 pub fn host_port(given: &str) -> Parsed<String> {
     let is_forbidden = |c: char| matches!(c, '/' | ',' | '=') || c.is_whitespace() || c.is_control();
     let is_host = |host: &str| !host.is_empty() && !host.contains(is_forbidden);
+    let has_ipv6_syntax = |host: &str| host.contains([':', '[', ']']) && !host.contains('/');
+    let is_ipv6 = |host: &str| {
+        let inner = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or_default();
+        inner.split_once('%').map_or(inner, |(ip, _zone)| ip).parse::<Ipv6Addr>().is_ok()
+    };
     match given.rsplit_once(':') {
+        Some((host, _)) if has_ipv6_syntax(host) && !is_ipv6(host) => {
+            Err(Expected::Format("an address as host:port, with an IPv6 address in brackets, such as [fd00::1]:9091"))
+        }
         Some((host, port)) if is_host(host) && port.parse::<NonZeroU16>().is_ok() => Ok(given.into()),
         _ => Err(Expected::Format("an address as host:port")),
     }
@@ -180,11 +204,12 @@ pub fn member_name(given: &str) -> Parsed<String> {
 
 /// Parses a log filter of `tracing_subscriber::EnvFilter`.
 pub fn log_level(given: &str) -> Parsed<String> {
+    let given = &given.split(',').map(str::trim).collect::<Vec<_>>().join(",");
     // `EnvFilter` would accept a misspelled level as the name of a module, so a bare word must be a level.
     let is_level = |word: &str| word.parse::<tracing::level_filters::LevelFilter>().is_ok();
-    let are_words_levels = given.split(',').all(|part| part.contains(['=', '[']) || is_level(part.trim()));
+    let are_words_levels = given.split(',').all(|part| part.contains(['=', '[']) || is_level(part));
     match tracing_subscriber::EnvFilter::try_new(given) {
-        Ok(_) if !given.is_empty() && are_words_levels => Ok(given.into()),
+        Ok(_) if !given.is_empty() && are_words_levels => Ok(given.clone()),
         _ => Err(Expected::Format("error, warn, info, debug, trace, or a filter such as info,prefixd=debug")),
     }
 }
@@ -274,12 +299,20 @@ mod tests {
         assert!(bind_addr("[::]:1").is_ok());
         assert!(bind_addr("node0:1").is_err());
         assert!(bind_addr("127.0.0.1").is_err());
+        assert!(host_port("[fe80::1%eth0]:9091").is_ok());
         let members = peers("a=h1:9091, b=[::1]:9091").unwrap();
         let parts: Vec<_> = members.iter().map(|peer| (peer.name.as_str(), peer.addr.as_str())).collect();
         assert_eq!(parts, [("a", "h1:9091"), ("b", "[::1]:9091")]);
-        for wrong in ["a", "a=", "a=h", "a=h:0", "=h:1", "a=h:1,", "a b=h:1", "a=h:99999"] {
+        for wrong in ["a", "a=", "a=h", "a=h:0", "=h:1", "a=h:1,", "a b=h:1", "a=h:99999", "a=fd00::1:9091", "a=[h]:1"]
+        {
             assert!(peers(wrong).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn white_space_is_no_part_of_a_log_level_or_an_id() {
+        assert_eq!(log_level(" info, prefixd=debug\r").unwrap(), "info,prefixd=debug");
+        assert_eq!(id(" shop\r").unwrap(), "shop");
     }
 
     #[test]

@@ -5,7 +5,7 @@ use crate::config::parse::tenant_ttl;
 use prefixd_index::command::Command;
 use prefixd_index::policy::PolicySet;
 use prefixd_net::audit;
-use prefixd_net::read_limited;
+use prefixd_net::read_text;
 use prefixd_proto::policy::{self, PolicyDocument, PolicyError};
 use prefixd_raft::{Node, SubmitError};
 use serde::{Deserialize, Deserializer, de};
@@ -144,7 +144,7 @@ impl PolicyFile {
 }
 
 fn read(path: &Path) -> io::Result<Vec<u8>> {
-    read_limited(File::open(path)?, policy::MAX_BYTES)
+    read_text(File::open(path)?, policy::MAX_BYTES).map(String::into_bytes)
 }
 
 /// Parses the content of a policy file: YAML if the path ends in .yaml or .yml, otherwise JSON.
@@ -156,11 +156,12 @@ pub fn parse(path: &Path, content: &[u8]) -> Result<PolicySet, PolicyFileError> 
 }
 
 fn decode(path: &Path, content: &[u8]) -> Result<PolicySet, Cause> {
-    let document: PolicyDocument<FileTtl> = match path.extension().and_then(OsStr::to_str) {
+    let extension = path.extension().and_then(OsStr::to_str).map(str::to_ascii_lowercase);
+    let document: PolicyDocument<FileTtl> = match extension.as_deref() {
         Some("yaml" | "yml") => serde_saphyr::from_slice_with_options(content, yaml_options()).map_err(Box::new)?,
         _ => serde_json::from_slice(content).map_err(PolicyError::from)?,
     };
-    Ok(document.into_set()?)
+    Ok(document.into_set_strictly()?)
 }
 
 /// Options of the YAML parser. Errors have one line, because they appear in logs and findings.
@@ -214,6 +215,28 @@ mod tests {
             assert_eq!(parse(Path::new(name), YAML.as_bytes()).unwrap(), json, "{name}");
         }
         assert!(parse(Path::new("policy"), YAML.as_bytes()).is_err(), "without .yaml or .yml it is JSON");
+    }
+
+    #[test]
+    fn a_file_that_was_saved_or_spelled_otherwise_gives_the_same_set() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("POLICY.YAML");
+        std::fs::write(&path, format!("\u{feff}{}", YAML.replace("lfu", "LFU").replace('\n', " \r\n\r\n"))).unwrap();
+        assert_eq!(PolicyFile::open(path).unwrap().last_valid, parse(Path::new("p.json"), JSON.as_bytes()).unwrap());
+    }
+
+    #[test]
+    fn an_item_that_would_be_dropped_or_changed_is_an_error_with_its_place() {
+        for (lines, expected) in [
+            ("tenants:\n- tenantID: a\n- maxIndexEntries: 5", "item 2 of tenants has no tenantID"),
+            ("tenants: [{tenantID: 'a '}]", "item 1 of tenants has white space around"),
+            ("policies:\n- namespace: a\n- evictionTTL: 1h", "item 2 of policies has no namespace"),
+            ("policies: [{namespace: a}, {namespace: a}]", "item 2 of policies repeats the namespace \"a\""),
+            ("policies: [{namespace: a, eviction: fifo}]", "item 1 of policies has the eviction \"fifo\""),
+        ] {
+            let error = parse(Path::new("p.yaml"), format!("version: 7\n{lines}").as_bytes()).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
     }
 
     #[test]

@@ -4,7 +4,9 @@
 use crate::config::raw::{RawSetting, RawSettings, Source};
 use crate::config::table::SettingSpec;
 use crate::config::{ConfigError, Problem};
+use prefixd_net::{MAX_FILE_BYTES, read_text};
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
@@ -29,7 +31,7 @@ pub(crate) struct SettingsFile {
 impl SettingsFile {
     pub(super) fn read(path: &Path, overrides: &Overrides) -> Result<Self, ConfigError> {
         let path = path.to_owned();
-        match std::fs::read_to_string(&path) {
+        match File::open(&path).and_then(|file| read_text(file, MAX_FILE_BYTES)) {
             Ok(initial_content) => Ok(Self { path, initial_content, overrides: overrides.clone() }),
             Err(source) => Err(ConfigError::Read { path, source }),
         }

@@ -45,7 +45,7 @@ impl GrpcContext {
         let open = OpenStream::new(self, caller)?;
         let (sender, responses) = mpsc::channel(QUEUE_LENGTH);
         let applied_index = self.node.applied_index();
-        let cluster_id = self.node.cluster_id().ok_or_else(no_cluster_status)?;
+        let cluster_id = self.node.cluster_id().ok_or_else(|| no_cluster_status(&self.node))?;
         let cluster_id = format!("{cluster_id:032x}");
         let start = Start::of(&request, &cluster_id);
         let cursor = match start {

@@ -75,15 +75,28 @@ impl GrpcContext {
         let view = self.node.view();
         // Read before the lookup, so that the headers never claim a log entry that the answer lacks.
         let headers = self.lookup_headers(view.status().applied_index);
-        let response = match self.try_lookup(&view, request, options) {
+        if view.is_other_name(request.tenant, request.model) {
+            return (self.answer_by_other_name(&view, request, options), headers);
+        }
+        (self.answer(&view, request, options), headers)
+    }
+
+    /// Runs a lookup among the replicas that are reported under the request's model.
+    pub(super) fn answer<B: AsRef<[u8]>>(
+        &self,
+        view: &View,
+        request: &LookupRequest<'_, B>,
+        options: LookupOptions,
+    ) -> LookupRouteResponse {
+        let response = match self.try_lookup(view, request, options) {
             Ok(response) => response,
-            Err(refusal) => self.finish_lookup(&view, request, Err(refusal), options),
+            Err(refusal) => self.finish_lookup(view, request, Err(refusal), options),
         };
         if !options.is_dry_run {
             let recent_lookups = &self.reporting.index_live.recent_lookups;
             recent_lookups.record(request, options.timer.started);
         }
-        (response, headers)
+        response
     }
 
     /// Answers a lookup from the index. Fails with the refusing gate if the tenant is reserved or the deadline has

@@ -23,6 +23,7 @@ mod load_shedding;
 mod lookup;
 mod method;
 mod metric_stream;
+mod other_names;
 pub mod pd_route;
 mod prompt_text;
 mod rebalance;
@@ -87,8 +88,8 @@ pub const ADDRESSES_HEADER: &str = "x-prefixd-addresses";
 pub const CLUSTER_HEADER: &str = "x-prefixd-cluster";
 
 /// Status of a call that needs the cluster id before the node has one.
-fn no_cluster_status() -> Status {
-    Status::unavailable("this node belongs to no cluster yet")
+fn no_cluster_status(node: &Node) -> Status {
+    Status::unavailable(node.no_raft_reason())
 }
 
 /// State shared by all calls.

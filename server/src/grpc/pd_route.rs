@@ -85,9 +85,16 @@ impl GrpcContext {
             return extension.pd_route(&request);
         }
         let view = self.node.view();
-        let mut candidates = candidates(&view, &request);
-        fill_block_sizes(&mut candidates, &view, &request, &self.rank);
-        fill_cached_tokens(&mut candidates, &view, &request, self.node.now_us());
+        let name = request.model_id.clone();
+        let mut candidates = Vec::new();
+        for model in view.models_of_name(&request.tenant_id, &name) {
+            request.model_id = model;
+            let mut of_model = self::candidates(&view, &request);
+            of_model.retain(|one| view.serves_name(&request.tenant_id, &request.model_id, &one.replica, &name));
+            fill_block_sizes(&mut of_model, &view, &request, &self.rank);
+            fill_cached_tokens(&mut of_model, &view, &request, self.node.now_us());
+            candidates.append(&mut of_model);
+        }
         // Breaks ties at random.
         candidates.shuffle(&mut rand::rng());
         let Some(Choice { prefill, decode }) = choose(&candidates, prompt_tokens(&request)) else {

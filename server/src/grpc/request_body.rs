@@ -98,6 +98,13 @@ impl CountedBody {
                 stream.renew();
             }
         }
+        // tonic's error would be mistaken for an exhausted budget, to which a lookup answers TIMEOUT.
+        let limit = self.grpc.max_message_bytes;
+        if self.sizes.peak_decompressed_bytes > limit {
+            return Err(Status::out_of_range(format!(
+                "the decompressed message is larger than the limit of {limit} bytes"
+            )));
+        }
         if self.sizes.peak_bytes > covered_bytes {
             let charge = match self.bytes.take() {
                 Some(charge) => charge.resize(self.sizes.peak_bytes),
@@ -177,6 +184,8 @@ struct MessageSizes {
     decoder: Option<Box<GzDecoder<ByteCount>>>,
     /// Peak memory of one message: the bytes received without its prefix, and what they expand to.
     peak_bytes: usize,
+    /// The most that one message has expanded to.
+    peak_decompressed_bytes: usize,
 }
 
 /// Discards bytes, and counts them.
@@ -208,7 +217,7 @@ impl MessageSizes {
                 data = rest;
             }
             if self.missing_bytes() == 0 {
-                *self = Self { peak_bytes: self.peak_bytes, ..Self::default() };
+                *self = Self { received: 0, length: 0, decoder: None, ..*self };
                 completed += 1;
             }
         }
@@ -242,6 +251,7 @@ impl MessageSizes {
             _ = decoder.write_all(payload);
             _ = decoder.flush();
             memory += decoder.get_ref().0;
+            self.peak_decompressed_bytes = self.peak_decompressed_bytes.max(decoder.get_ref().0);
         }
         self.peak_bytes = self.peak_bytes.max(memory);
     }

@@ -183,8 +183,10 @@ impl Overviews {
         let has_lost_tokens = self.metrics.engine_tokens_lost_at.lock().is_some_and(|at| at.elapsed() < HOUR);
         let lacks_sidecars =
             findings.iter().any(|finding| SIDECAR_CODES.iter().any(|code| code.name == finding.code.name));
+        // A sidecar also announces its own shutdown.
+        let may_lack_sidecars = engines.iter().any(|engine| engine.state == "leaving");
         let rates = HitRates::of(sum(&traffic.asked), sum(&traffic.matched), counted, &reported);
-        HitRates { is_incomplete: has_lost_tokens || lacks_sidecars, ..rates }
+        HitRates { is_incomplete: has_lost_tokens || lacks_sidecars || may_lack_sidecars, ..rates }
     }
 }
 

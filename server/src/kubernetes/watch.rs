@@ -19,6 +19,8 @@ use std::time::Duration;
 
 /// Time after which a watch is renewed, so that a connection to a dead API server is noticed.
 const WATCH_SECONDS: u32 = 30;
+/// Longest wait for data from the API server. It expires before kube would repeat a silent watch without an error.
+const READ_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS as u64 + 4);
 /// Minimum delay after a failure. Random jitter adds up to the same time again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Time without an error after which a watch counts as working, because it can resume without an event.
@@ -40,7 +42,16 @@ pub async fn connect(flag: &str) -> anyhow::Result<Client> {
     if let Some(proxy) = config.proxy_url.as_mut().filter(|proxy| proxy.scheme().is_none()) {
         *proxy = format!("http://{proxy}").parse().with_context(context)?;
     }
-    Client::try_from(config).with_context(context)
+    client_with_time_limits(config).with_context(context)
+}
+
+/// Creates a client whose calls fail within [`QUIET_TIME`], so that silence proves that a watch works.
+fn client_with_time_limits(mut config: kube::Config) -> kube::Result<Client> {
+    config.read_timeout = Some(READ_TIMEOUT);
+    config.reset_reader_on_write = true;
+    // All callers repeat their calls, and report the errors.
+    config.default_retry = false;
+    Client::try_from(config)
 }
 
 /// True if the API server is on this machine, and the proxy comes from the environment. kubectl then connects directly.
@@ -147,6 +158,21 @@ mod tests {
             }
         };
         Client::new(tower::service_fn(respond), "default")
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unanswered_list_fails_before_the_watch_counts_as_working() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut config = kube::Config::new(format!("http://{}", silent.local_addr().unwrap()).parse().unwrap());
+        // Paused time could pass while the kernel connects.
+        config.connect_timeout = None;
+        let api = Api::<DynamicObject>::all_with(client_with_time_limits(config).unwrap(), &policy_kind());
+        let began = tokio::time::Instant::now();
+        let parameters = kube::api::ListParams::default();
+        let mut list = std::pin::pin!(api.list(&parameters));
+        while tokio::time::timeout(Duration::from_millis(10), &mut list).await.is_err() {
+            assert!(began.elapsed() + RETRY_DELAY * 2 < QUIET_TIME, "the call has no time limit");
+        }
     }
 
     #[tokio::test(start_paused = true)]

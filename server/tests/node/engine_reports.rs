@@ -423,6 +423,48 @@ async fn the_increases_of_an_engines_counters_are_its_measured_hits() {
 }
 
 #[tokio::test]
+async fn a_further_name_finds_exactly_the_engines_that_serve_it() {
+    let server = Server::start().await;
+    let mut client = EngineReportsClient::new(server.channel().await);
+    for (replica, model, other_names) in [("r1", "m", vec!["chat"]), ("r2", "m", vec![]), ("r3", "n", vec!["chat"])] {
+        let mut request = api::RegisterRequest { model_id: model.into(), ..registration(1, true) };
+        request.replica.as_mut().unwrap().replica_id = replica.into();
+        let epoch = client.register(request).await.unwrap().into_inner().epoch;
+        let (replica_id, model_id) = (replica.to_owned(), model.to_owned());
+        let stored = wire::CacheStateUpdate { replica_id, model_id, ..update(replica, 100) };
+        let report = api::ReportRequest { epoch, sequence: 1, update: Some(stored), ..Default::default() };
+        client.report(report).await.unwrap();
+        let heartbeat = api::HeartbeatRequest {
+            tenant_id: "t".into(),
+            model_id: model.into(),
+            replica_id: replica.into(),
+            epoch,
+            other_model_names: other_names.into_iter().map(str::to_owned).collect(),
+            ..Default::default()
+        };
+        client.heartbeat(heartbeat).await.unwrap();
+    }
+    for (hash, expected) in [("r1", Some(100)), ("r2", None), ("r3", Some(100))] {
+        let request = wire::LookupRouteRequest { model_id: "chat".into(), ..lookup(hash) };
+        assert_eq!(matched(&server, request).await, expected, "{hash}");
+        let (tenant_id, model_id) = ("t".into(), "chat".into());
+        let request = wire::LookupPdRouteRequest {
+            tenant_id,
+            model_id,
+            prefix_hash: hash.into(),
+            prefix_token_count: 100,
+            ..Default::default()
+        };
+        let chosen = server.client().await.lookup_pd_route(request).await.unwrap().into_inner().prefill_replica_id;
+        assert_eq!(chosen == hash, expected.is_some(), "{hash}");
+    }
+    let request = wire::GetCacheStateRequest { tenant_id: "t".into(), model_id: "chat".into() };
+    let registered = server.client().await.get_cache_state(request).await.unwrap().into_inner().registered_replicas;
+    assert_eq!(registered.iter().map(|replica| replica.replica_id.as_str()).collect::<Vec<_>>(), ["r1", "r3"]);
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn a_local_rank_counts_from_the_first_rank_of_its_server() {
     let server = Server::start().await;
     let mut client = EngineReportsClient::new(server.channel().await);

@@ -8,7 +8,6 @@ use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{Entry, ListEntriesRequest};
 use prefixd_proto::json::{hex, tier_name};
 use serde::{Serialize, Serializer};
-use serde_json::{Value, json};
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
 use std::process::ExitCode;
@@ -116,15 +115,24 @@ fn to_json(list: &EntryList) -> Result<String> {
     Ok(serde_json::to_string_pretty(list)? + "\n")
 }
 
-/// Converts one entry at a time, because a JSON value takes ten times the memory of its entry.
 fn serialize_entries<S: Serializer>(entries: &[Entry], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_seq(entries.iter().map(entry_json))
 }
 
-fn entry_json(entry: &Entry) -> Value {
-    json!({
-        "tenant": entry.tenant, "model": entry.model, "replica": entry.replica,
-        "hash_scheme": entry.hash_scheme, "adapter": entry.adapter, "hash": hex(&entry.hash),
-        "tokens": entry.tokens, "tier": tier_name(entry.tier),
-    })
+/// An entry as `--json` prints it.
+#[derive(Serialize)]
+struct JsonEntry<'a> {
+    tenant: &'a str,
+    model: &'a str,
+    replica: &'a str,
+    hash_scheme: &'a str,
+    adapter: &'a str,
+    hash: String,
+    tokens: i32,
+    tier: String,
+}
+
+fn entry_json(entry: &Entry) -> JsonEntry<'_> {
+    let Entry { tenant, model, replica, hash_scheme, adapter, hash, tokens, tier, .. } = entry;
+    JsonEntry { tenant, model, replica, hash_scheme, adapter, hash: hex(hash), tokens: *tokens, tier: tier_name(*tier) }
 }

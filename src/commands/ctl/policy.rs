@@ -37,7 +37,7 @@ pub(super) enum PolicyCommand {
 
 fn read(file: &Path) -> Result<PolicySet> {
     let content = input_file::read(file, policy::MAX_BYTES)?;
-    Ok(policy_file::parse(file, &content)?)
+    Ok(policy_file::parse(file, content.as_bytes())?)
 }
 
 /// Validates a file and prints the result.

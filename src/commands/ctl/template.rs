@@ -73,8 +73,8 @@ pub(super) async fn run(args: &Args, command: &TemplateCommand, mut node: AdminC
 
 /// Reads a valid template.
 fn read(file: &Path) -> Result<String> {
-    let text = String::from_utf8(input_file::read(file, MAX_TEMPLATE_BYTES)?);
-    let text = text.with_context(|| format!("{}: not UTF-8", file.display()))?;
+    // The line ends of the editor must not change the prompts.
+    let text = input_file::read(file, MAX_TEMPLATE_BYTES)?.replace("\r\n", "\n");
     check_prompt_template(&text).with_context(|| file.display().to_string())?;
     Ok(text)
 }

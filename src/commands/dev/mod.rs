@@ -12,6 +12,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use child::{Child, ExitReason, StopSignal};
 use plan::{Engine, Node};
 use prefixd_net::duration::flag_in_seconds;
+use prefixd_net::escape::shell_word;
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -264,7 +265,8 @@ async fn supervise(
                     all_graceful &= is_stopping && reason.is_success();
                     let mut line = format!("{name} {reason}");
                     if !is_stopping {
-                        line += &format!("; {running} still running. Start it again with: prefixd {}", arguments.join(" "));
+                        let words = arguments.iter().map(|argument| shell_argument(argument)).collect::<Vec<_>>();
+                        line += &format!("; {running} still running. Start it again with: prefixd {}", words.join(" "));
                     }
                     print::line(&line);
                 }
@@ -286,3 +288,11 @@ async fn supervise(
 
 #[cfg(test)]
 mod tests;
+
+/// Quotes an argument for a shell. Of `--flag=value`, only the value is quoted.
+fn shell_argument(argument: &str) -> String {
+    match argument.split_once('=') {
+        Some((flag, value)) => format!("{}={}", shell_word(flag), shell_word(value)),
+        None => shell_word(argument),
+    }
+}

@@ -7,6 +7,7 @@ use super::sidecar::{NAME_THE_ADDRESS, NO_ADDRESS, means_own_machine};
 use futures::StreamExt;
 use prefixd_kinds::description::Description;
 use prefixd_net::BaseUrl;
+use prefixd_net::escape::shell_word;
 use prefixd_proto::admin::{ListReplicasRequest, TenantModel};
 use prefixd_proto::engines::id_without_rank;
 use prefixd_proto::inferencecache::RegisteredReplica;
@@ -408,7 +409,9 @@ fn not_registered(setup: &Setup, what: &str, url: &str, known: &[TenantModel]) -
     let tenant = &setup.tenant;
     let model = &setup.model;
     let of_model = if model.is_empty() { String::new() } else { format!(" and the model {model:?}") };
-    let run = format!("prefixd sidecar --engine {url} --server {} --tenant {tenant}", setup.config.endpoints.join(","));
+    let servers = setup.config.endpoints.iter().map(shell_word).collect::<Vec<_>>().join(",");
+    let run =
+        format!("prefixd sidecar --engine {} --server {servers} --tenant={}", shell_word(url), shell_word(tenant));
     let what = format!("no sidecar has registered {what} for the tenant {tenant:?}{of_model}");
     let others = known.iter().map(|known| format!("{:?} with {:?}", known.tenant, known.model));
     let others = others.take(SHOWN_NAMES).collect::<Vec<_>>().join(", ");

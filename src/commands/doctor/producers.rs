@@ -24,6 +24,10 @@ pub(super) async fn check(setup: &mut Setup) -> Vec<Result<Outcome, Problem>> {
     for name in selected.iter().take(MAX_DOMAINS) {
         domains.extend(read_domain(setup, name).await);
     }
+    // A further name of a model isn't listed.
+    if let Some(model) = args.model.clone().filter(|_| selected.is_empty()) {
+        domains.extend(read_domain(setup, &TenantModel { tenant: setup.tenant.clone(), model }).await);
+    }
     let mut results: Vec<_> = domains.iter().map(|domain| check_domain(setup, domain)).collect();
     if selected.len() > MAX_DOMAINS {
         let reason =

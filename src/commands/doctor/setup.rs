@@ -34,13 +34,13 @@ pub struct Args {
     #[command(flatten)]
     pub(crate) target: Target,
     /// Tenant of the gateway's lookups [default: the tenants in the index]
-    #[arg(long, value_name = "ID", env = "PREFIXD_TENANT")]
+    #[arg(long, value_name = "ID", env = "PREFIXD_TENANT", value_parser = parse::trimmed)]
     pub(crate) tenant: Option<String>,
     /// Model of the gateway's lookups [default: the models in the index]
-    #[arg(long, value_name = "ID", env = "PREFIXD_MODEL")]
+    #[arg(long, value_name = "ID", env = "PREFIXD_MODEL", value_parser = parse::trimmed)]
     pub(crate) model: Option<String>,
     /// Hash scheme of the gateway's lookups [default: the schemes in the index]
-    #[arg(long, value_name = "NAME", env = "PREFIXD_HASH_SCHEME")]
+    #[arg(long, value_name = "NAME", env = "PREFIXD_HASH_SCHEME", value_parser = parse::trimmed)]
     pub(crate) hash_scheme: Option<String>,
     /// Tokens per block, if the gateway computes the hashes itself
     #[arg(long, value_name = "N")]

@@ -91,7 +91,7 @@ pub(super) fn make_private(data_dir: &Path) {
 fn owner_remedy(data_dir: &Path, user: u32) -> String {
     let is_empty = content_paths(data_dir).is_ok_and(|paths| paths.is_empty());
     if is_empty || identity_path(data_dir).exists() {
-        format!("run prefixd as the owner, or run `chown -R {user} {}` as root", data_dir.display())
+        format!("run prefixd as the owner, or run `chown -R {user} {}` as root", super::shell_word(data_dir))
     } else {
         format!("--data-dir must name a directory that only this node uses, and that belongs to user {user}")
     }

@@ -70,16 +70,21 @@ impl SnapshotStore {
     /// sets damaged ones aside until the latest one is intact or none is left.
     ///
     /// # Errors
-    /// The directory can't be created, read or cleaned up.
+    /// The directory can't be created or read, or a damaged generation can't be renamed.
     pub fn open(dir: &Path) -> Result<(SnapshotStore, Vec<SetAsideGeneration>), SnapshotError> {
         fs::create_dir_all(dir).map_err(SnapshotError::io(dir))?;
-        delete_numbered(dir, TEMPORARY_PREFIX)?;
-        delete_numbered(dir, OBSOLETE_PREFIX)?;
+        for prefix in [TEMPORARY_PREFIX, OBSOLETE_PREFIX] {
+            if let Err(error) = delete_numbered(dir, prefix) {
+                tracing::warn!(%error, "can't delete a snapshot that is no longer needed");
+            }
+        }
         let (mut generations, mut set_aside) = Generations::recover(dir)?;
         set_aside.extend(generations.set_aside_until_intact(dir)?);
         drop(generations.prune(KEPT_GENERATIONS));
         sync_dir(dir).map_err(SnapshotError::io(dir))?;
-        Ok((SnapshotStore::new(dir, generations), set_aside))
+        let store = SnapshotStore::new(dir, generations);
+        store.inner.next_temporary_number.store(next_unused_number(dir, TEMPORARY_PREFIX)?, Ordering::Relaxed);
+        Ok((store, set_aside))
     }
 
     /// Returns an empty store without accessing the disk, for a node that will take no snapshots.
@@ -205,10 +210,9 @@ impl Generations {
     fn recover(dir: &Path) -> Result<(Generations, Vec<SetAsideGeneration>), SnapshotError> {
         let mut generations = Generations::empty();
         let mut set_aside = Vec::new();
-        // A damaged generation keeps its number, which therefore must not be used again.
-        if let Some(latest) = list_numbered(dir, DAMAGED_PREFIX)?.last() {
-            generations.next_number = latest.number + 1;
-        }
+        // A damaged or obsolete generation keeps its number, which therefore must not be used again.
+        generations.next_number =
+            next_unused_number(dir, DAMAGED_PREFIX)?.max(next_unused_number(dir, OBSOLETE_PREFIX)?);
         for NumberedDir { number, path } in list_numbered(dir, GENERATION_PREFIX)? {
             generations.next_number = generations.next_number.max(number + 1);
             match StoredManifest::read(&path) {
@@ -277,13 +281,20 @@ impl Drop for TemporaryDir {
     }
 }
 
-/// Deletes the subdirectories of `dir` whose names are `prefix` and a number.
+/// Deletes the subdirectories of `dir` whose names are `prefix` and a number. A failure doesn't spare the others.
 fn delete_numbered(dir: &Path, prefix: &str) -> Result<(), SnapshotError> {
+    let mut result = Ok(());
     for NumberedDir { path, .. } in list_numbered(dir, prefix)? {
-        delete_dir(&path).map_err(SnapshotError::io(&path))?;
-        tracing::info!(path = %path.display(), "deleted an incomplete snapshot");
+        match delete_dir(&path) {
+            Ok(()) => tracing::info!(path = %path.display(), "deleted an incomplete snapshot"),
+            Err(error) => result = Err(SnapshotError::io(&path)(error)),
+        }
     }
-    Ok(())
+    result
+}
+
+fn next_unused_number(dir: &Path, prefix: &str) -> Result<u64, SnapshotError> {
+    Ok(list_numbered(dir, prefix)?.last().map_or(1, |latest| latest.number + 1))
 }
 
 /// Renames the generation at `path` to `bad-N` in `dir`, and deletes all but the latest [`KEPT_DAMAGED`] of those.
@@ -292,7 +303,9 @@ fn set_dir_aside(dir: &Path, number: u64, path: &Path, reason: String) -> Result
     fs::rename(path, &new_path).map_err(SnapshotError::io(path))?;
     let damaged = list_numbered(dir, DAMAGED_PREFIX)?;
     for old in &damaged[..damaged.len().saturating_sub(KEPT_DAMAGED)] {
-        fs::remove_dir_all(&old.path).map_err(SnapshotError::io(&old.path))?;
+        if let Err(error) = fs::remove_dir_all(&old.path) {
+            tracing::warn!(path = %old.path.display(), %error, "can't delete a damaged snapshot");
+        }
     }
     sync_dir(dir).map_err(SnapshotError::io(dir))?;
     Ok(SetAsideGeneration { path: new_path, reason })

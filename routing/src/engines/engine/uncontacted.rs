@@ -26,9 +26,9 @@ impl Engine {
         self.url.is_some()
     }
 
-    /// Takes the kind and the models from the engine's registrations, and its ranks from a heartbeat unless they are
-    /// empty.
-    pub(crate) fn describe(&self, registrations: &[&Registration], ranks: Range<u32>) {
+    /// Takes the kind and the models from the engine's registrations. The further names of its model come from a
+    /// heartbeat, and so do its ranks unless they are empty.
+    pub(crate) fn describe(&self, registrations: &[&Registration], other_names: &[String], ranks: Range<u32>) {
         let model = |name: &String, parent: Option<&String>| ServedModel {
             id: name.clone(),
             aliases: Vec::new(),
@@ -44,6 +44,7 @@ impl Engine {
             models.push(model(&id.model, None));
             models.extend(info.adapters.iter().map(|adapter| model(adapter, Some(&id.model))));
         }
+        models.extend(other_names.iter().map(|name| model(name, None)));
         let mut state = self.state.lock();
         state.kind = kind;
         state.models = Some((models, Instant::now()));
@@ -69,7 +70,7 @@ mod tests {
     #[test]
     fn a_request_counts_ranks_from_the_first_of_the_server() {
         let engine = Engine::uncontacted("a".into(), None);
-        engine.describe(&[], 4..8);
+        engine.describe(&[], &[], 4..8);
         engine.doubt_rank_numbers();
         assert_eq!(engine.rank_in_request(6), Some(2));
     }

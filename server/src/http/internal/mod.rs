@@ -45,8 +45,6 @@ const MAX_PROBE_BYTES: usize = 4 << 10;
 const MAX_LOOKUP_BYTES: usize = 16 << 20;
 /// Maximum concurrent explanations.
 const MAX_EXPLANATIONS: usize = 2;
-/// Maximum number of excess bytes that are read from an oversized body.
-const MAX_DISCARDED_BYTES: usize = 8 << 20;
 /// Maximum concurrent probes, including those that are still removing their test block from the index.
 const MAX_PROBES: usize = 64;
 
@@ -166,7 +164,7 @@ impl InternalState {
     /// Reads the whole body within the timeout.
     async fn read_body(&self, request: Request<Body>, limit: usize) -> Result<Vec<u8>, ErrorResponse> {
         let late = |_| ErrorResponse::new(StatusCode::REQUEST_TIMEOUT, "timeout while reading the request body");
-        tokio::time::timeout(self.body_timeout, read_limited(request, limit)).await.map_err(late)?
+        tokio::time::timeout(self.body_timeout, read_limited(request, limit, self.body_timeout)).await.map_err(late)?
     }
 }
 
@@ -284,24 +282,20 @@ fn check_method(request: &Request, methods: &[Method]) -> Result<(), ErrorRespon
     Err(ErrorResponse { allow: Some(list), ..response })
 }
 
-/// Reads the whole body. Fails if it exceeds `limit` bytes, but first discards up to [`MAX_DISCARDED_BYTES`] of the
-/// excess, so that the client receives the response instead of a broken pipe.
-async fn read_limited(request: Request<Body>, limit: usize) -> Result<Vec<u8>, ErrorResponse> {
-    let mut read_bytes = 0;
+/// Reads the whole body, and fails as soon as it exceeds `limit` bytes. The rest is then discarded for `discard_time`, so
+/// that a client that is still writing receives the response instead of a broken pipe.
+async fn read_limited(request: Request<Body>, limit: usize, discard_time: Duration) -> Result<Vec<u8>, ErrorResponse> {
     let mut body = Vec::new();
     let mut chunks = request.into_body().into_data_stream();
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk.map_err(bad_request)?;
-        read_bytes += chunk.len();
-        if read_bytes <= limit {
-            body.extend_from_slice(&chunk);
-        } else if read_bytes > limit + MAX_DISCARDED_BYTES {
-            break;
+        if body.len() + chunk.len() > limit {
+            let discard = async move { while let Some(Ok(_)) = chunks.next().await {} };
+            tokio::spawn(tokio::time::timeout(discard_time, discard));
+            let reason = format!("the request body is larger than {limit} bytes");
+            return Err(ErrorResponse::new(StatusCode::PAYLOAD_TOO_LARGE, reason));
         }
-    }
-    if read_bytes > limit {
-        let reason = format!("the request body is larger than {limit} bytes");
-        return Err(ErrorResponse::new(StatusCode::PAYLOAD_TOO_LARGE, reason));
+        body.extend_from_slice(&chunk);
     }
     Ok(body)
 }

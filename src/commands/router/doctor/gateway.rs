@@ -5,6 +5,7 @@ use crate::commands::doctor::setup::Setup;
 use crate::commands::ports::Ports;
 use anyhow::{Result, bail};
 use prefixd_net::BaseUrl;
+use prefixd_net::escape::shell_word;
 use prefixd_net::http_client::{HttpClient, HttpResponse, StatusCode};
 use prefixd_net::tls;
 use prefixd_net::{ALPN_GRPC, error_chain, unverified_client_config};
@@ -240,10 +241,11 @@ impl Setup {
 
     fn other_tenant(&self, what: String) -> Problem {
         let tenant = &self.tenant;
+        let word = shell_word(tenant);
         Problem::new(
             what,
             format!(
-                "Start the nodes with --default-tenant={tenant}: their ports for gateways serve one tenant. /v1/route \
+                "Start the nodes with --default-tenant={word}: their ports for gateways serve one tenant. /v1/route \
                  also serves /t/{tenant}/v1/route."
             ),
         )

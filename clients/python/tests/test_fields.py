@@ -1,5 +1,8 @@
 """The results expose every field of the nodes' answers. The clients for Go and Rust return the messages themselves."""
 
+from collections.abc import Iterator
+from typing import Any
+
 import pytest
 
 from prefixd import _messages
@@ -13,7 +16,7 @@ CONVERSIONS = [
 ]
 
 
-def paths(descriptor):
+def paths(descriptor: Any) -> Iterator[tuple[Any, ...]]:
     """Yields the path to each field that is no message."""
     for field in descriptor.fields:
         if field.message_type and not field.message_type.GetOptions().map_entry:
@@ -22,7 +25,7 @@ def paths(descriptor):
             yield (field,)
 
 
-def message_with(kind, path, number):
+def message_with(kind: Any, path: tuple[Any, ...], number: int) -> Any:
     """Returns a valid message in which one field has the first or the second of two values."""
     message = inner = kind(type="PREFIX_ADDED") if kind is pb.CacheEvent else kind()
     for field in path[:-1]:
@@ -42,6 +45,6 @@ def message_with(kind, path, number):
 
 
 @pytest.mark.parametrize(("kind", "convert"), CONVERSIONS)
-def test_each_field_of_an_answer_changes_the_result(kind, convert):
+def test_each_field_of_an_answer_changes_the_result(kind: Any, convert: Any) -> None:
     lost = [path for path in paths(kind.DESCRIPTOR) if len({repr(convert(message_with(kind, path, number))) for number in (1, 2)}) == 1]
     assert [path[-1].full_name for path in lost] == []

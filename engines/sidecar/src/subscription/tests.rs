@@ -2,7 +2,7 @@
 
 use super::*;
 use bytes::Bytes;
-use zeromq::{RouterSocket, Socket as _, SocketRecv, SocketSend, ZmqMessage};
+use zeromq::{PubSocket, RouterSocket, Socket as _, SocketRecv, SocketSend, ZmqMessage};
 
 const END: u64 = END_OF_REPLAY;
 
@@ -97,5 +97,35 @@ async fn without_a_replay_only_the_saved_blocks_of_the_same_process_are_kept() {
             assert!(matches!(received.try_recv(), Ok(Received::Update(Update::Restarted))));
         }
         assert!(matches!(received.try_recv(), Ok(Received::Update(Update::Lost))));
+    }
+}
+
+/// No later message reveals the loss of the last message before a pause.
+#[tokio::test]
+async fn each_pause_of_the_engine_is_checked_for_lost_messages() {
+    let (mut events, mut replays) = (PubSocket::new(), RouterSocket::new());
+    let sockets = Sockets {
+        events: events.bind("tcp://127.0.0.1:0").await.unwrap().to_string(),
+        replay: Some(replays.bind("tcp://127.0.0.1:0").await.unwrap().to_string()),
+    };
+    let (updates, mut received) = mpsc::channel(64);
+    let share = Arc::new(Budget::default()).share();
+    let mut subscription = Subscription::new("r".into(), sockets, updates, Arc::default(), Arc::default(), share);
+    let engine = async {
+        // The second request checks the first pause.
+        answer_requests(&mut replays, &[(0, &[0, END]), (0, &[0, END])]).await;
+        let number = Bytes::copy_from_slice(&1_u64.to_be_bytes());
+        events.send(ZmqMessage::try_from(vec![Bytes::new(), number.clone(), number]).unwrap()).await.unwrap();
+        answer_requests(&mut replays, &[(1, &[1, 2, END])]).await;
+        std::future::pending::<()>().await;
+    };
+    let recovered = async {
+        while !matches!(received.recv().await.unwrap(), Received::Message(_, position) if position.number == 2) {}
+    };
+    tokio::select! {
+        () = recovered => {}
+        () = engine => {}
+        _ = subscription.subscribe() => panic!("the subscription has ended"),
+        () = tokio::time::sleep(Duration::from_secs(60)) => panic!("the second pause wasn't checked"),
     }
 }

@@ -2,7 +2,7 @@
 """Compares the elections of prefixd and etcd, each with three nodes and its default timings. Needs only Linux.
 
 `failover` measures the time without writes after the leader is killed or frozen. `stability` counts the leader changes
-of healthy clusters on an overloaded machine. Both exit with 1 if prefixd exceeds a limit of docs/reliability.md.
+of healthy clusters on an overloaded machine. Both exit with 1 if prefixd exceeds a limit of docs/contributing/reliability.md.
 """
 
 import argparse

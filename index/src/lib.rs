@@ -9,7 +9,7 @@
 //! - `catalog`: names and settings that the writer shares with readers.
 //! - `store`: the entries in memory.
 //!
-//! docs/index/design.md explains the design.
+//! docs/contributing/index-design.md explains the design.
 
 pub mod applied;
 mod apply;

@@ -19,7 +19,7 @@ thread_local! {
     static SIMULATION: RefCell<Option<Arc<dyn Simulation>>> = const { RefCell::new(None) };
 }
 
-/// The random numbers, the wall clock and the network of a deterministic test. See docs/reliability.md.
+/// The random numbers, the wall clock and the network of a deterministic test. See docs/contributing/reliability.md.
 pub trait Simulation: Send + Sync {
     /// The seeded generator.
     fn rng(&self) -> &Mutex<StdRng>;

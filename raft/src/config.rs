@@ -30,7 +30,8 @@ pub enum BootstrapMode {
 /// Timing of Raft and of the background tasks.
 ///
 /// Retries and time limits between nodes derive from `heartbeat` and the election timeouts where they can, so that
-/// these three adapt a cluster to a slow network. docs/index/design.md lists the times that operators can notice.
+/// these three adapt a cluster to a slow network. docs/contributing/index-design.md lists the times that operators can
+/// notice.
 #[derive(Clone, Debug)]
 pub struct Timing {
     /// Interval of the leader's heartbeats, and of the followers' probes.

@@ -1,6 +1,7 @@
 //! Tests that run whole nodes as processes and make them fail: power losses, full and wrong disks, wrong clocks.
 //! Each cluster has loopback addresses of its own, so tests run in parallel. By default a scenario runs a few rounds;
-//! PREFIXD_CHAOS=long runs those of docs/reliability.md. The scenarios with time limits are in `tests/failover`.
+//! PREFIXD_CHAOS=long runs those of docs/contributing/reliability.md. The scenarios with time limits are in
+//! `tests/failover`.
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
 

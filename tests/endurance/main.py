@@ -1,6 +1,6 @@
 """Runs a deployment like production, with a random fault or repair every few minutes.
 
-Start it with run.sh. "Two hours like production" in docs/reliability.md lists what must hold.
+Start it with run.sh. "Two hours like production" in docs/contributing/reliability.md lists what must hold.
 """
 
 import argparse

@@ -1,5 +1,6 @@
-//! Faults of real processes, with the time limits of docs/reliability.md. These tests need an idle machine, and run one
-//! at a time. By default a scenario runs a few rounds, and PREFIXD_CHAOS=long runs many. The limits are the same.
+//! Faults of real processes, with the time limits of docs/contributing/reliability.md. These tests need an idle
+//! machine, and run one at a time. By default a scenario runs a few rounds, and PREFIXD_CHAOS=long runs many. The
+//! limits are the same.
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
 

@@ -1,5 +1,5 @@
 //! Rounds in virtual time, which a seed reproduces. They add three nodes, drains, slow networks and clients
-//! that leave, and check what the nodes have recorded and still hold. See docs/reliability.md.
+//! that leave, and check what the nodes have recorded and still hold. See docs/contributing/reliability.md.
 
 use super::fleet::{self, Engine};
 use super::outcome::{check_transfers, compare};

@@ -39,6 +39,7 @@ A node reads each setting from the following sources, in order of precedence:
 4. The default in the tables below.
 
 Durations require a unit (`500ms`, `60s`, `1h30m`). Sizes are in bytes unless they have a unit (`64KiB`, `8MiB`).
+An IPv6 address needs brackets, as in `[fd00::1]:9091`. Files are in UTF-8, or in UTF-16 with a byte order mark.
 `prefixd serve --check` validates the configuration and prints the source of each value.
 
 A running node [reloads the file](operate-a-cluster.md#reload-the-settings) when the file changes. A new value requires

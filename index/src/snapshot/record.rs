@@ -1,5 +1,5 @@
-//! Records of a snapshot. They describe the state, not how the index stores it. docs/index/formats.md documents them;
-//! the caller encodes them. No record exceeds [`MAX_RECORD_BYTES`].
+//! Records of a snapshot. They describe the state, not how the index stores it. docs/contributing/formats.md documents
+//! them; the caller encodes them. No record exceeds [`MAX_RECORD_BYTES`].
 //!
 //! The encoding of an existing record must never change. New state goes into a new variant at the end of
 //! [`SnapshotRecord`].

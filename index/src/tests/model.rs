@@ -1,5 +1,5 @@
 //! Simple model of the index: ordered maps, full scans and full sorts. It specifies the details of the rules in
-//! docs/index/formats.md. The model shares the command types with the index, but no logic. Lookups are in
+//! docs/contributing/formats.md. The model shares the command types with the index, but no logic. Lookups are in
 //! [`crate::tests::model_lookup`].
 
 use crate::command::{ClusterMeta, Command, EntryAccesses, Probe, StampedCommand};

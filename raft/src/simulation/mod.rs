@@ -9,8 +9,8 @@
 //! | [`checker`], [`eviction_model`] | the invariants |
 //! | [`run`], [`bootstrap_scenarios`], [`failover_scenarios`], [`progress_scenarios`], [`old_disks`], [`recoveries`], `tests` | the scenarios |
 //!
-//! Nothing here may use the real clock, or a random number that doesn't come from the seed. docs/reliability.md says
-//! how to run the simulation and what it covers.
+//! Nothing here may use the real clock, or a random number that doesn't come from the seed.
+//! docs/contributing/reliability.md says how to run the simulation and what it covers.
 
 mod bootstrap_scenarios;
 mod checker;

@@ -1,5 +1,5 @@
 //! Admission control: finds the replicas on which a request evicts no live conversation. See
-//! docs/router/design.md.
+//! docs/contributing/router-design.md.
 
 use crate::pick::input::{Candidate, Claim, Role};
 use crate::pick::reservations::{HIGH_WATERMARK, LOW_WATERMARK, OVERSIZED_SHARE, Reservations};

@@ -1,4 +1,4 @@
-//! The cost function, in tokens of a typical replica. docs/router/design.md explains its terms.
+//! The cost function, in tokens of a typical replica. docs/contributing/router-design.md explains its terms.
 
 use crate::pick::capacity::Outlook;
 use crate::pick::input::{Pull, Request, Role};

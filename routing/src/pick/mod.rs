@@ -5,7 +5,8 @@
 //! The [`Ledger`] tracks the requests in flight, and the prompts that each `replica` has yet to compute. `token_time`
 //! learns the prefill time per token from those prompts. `capacity` predicts the time of an answer and its wait for a
 //! slot or for memory, with the `step_time` that the engines' metrics show. `cost` combines these values and the cached
-//! prefixes into the cost of a request on each candidate. docs/router/design.md explains the cost function.
+//! prefixes into the cost of a request on each candidate. docs/contributing/router-design.md explains the cost
+//! function.
 //!
 //! The ledger also has the `queue`. A request waits there while another API key is owed its share (`fairness`), while
 //! shorter prefills go first (`order`), or while `admission` protects the cache `reservations` of live conversations.

@@ -1,4 +1,4 @@
-//! Shortest prefill first, with aging. See docs/router/design.md.
+//! Shortest prefill first, with aging. See docs/contributing/router-design.md.
 //!
 //! Each prompt has a *deadline*: its arrival, plus a delay that grows with the time that its prefill takes. The
 //! earliest deadline goes first in the router's queue.

@@ -1,5 +1,5 @@
-//! The parameters of the choice. They have no flags: only simulations vary them. docs/router/design.md shows the effect
-//! of each weight.
+//! The parameters of the choice. They have no flags: only simulations vary them. docs/contributing/router-design.md
+//! shows the effect of each weight.
 
 /// How a ledger chooses. Weights are relative to the time before a request's own first token.
 #[derive(Copy, Clone, Debug, PartialEq)]

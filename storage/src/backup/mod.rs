@@ -1,5 +1,5 @@
 //! Backup files: a header, compressed chunks of records, and an end with counts and checksum.
-//! `docs/index/formats.md` describes the format.
+//! `docs/contributing/formats.md` describes the format.
 //!
 //! Reader and writer hold one chunk in memory. The reader checks each length against a limit before it allocates, and
 //! refuses a file that is incomplete, changed, or of another version. Records are sequences of bytes to this module.

@@ -1,5 +1,5 @@
 //! Runs async code deterministically: on one thread, with tokio's paused clock, a seeded [`environment`], and an
-//! in-memory network for the HTTP clients of `prefixd-net`. See docs/reliability.md.
+//! in-memory network for the HTTP clients of `prefixd-net`. See docs/contributing/reliability.md.
 //!
 //! The network passes requests to a [`Handler`] without encoding them. It delays requests, responses and the news that
 //! a client has left, so these can overtake each other as they do on separate connections.

@@ -1,5 +1,5 @@
 //! Searches for fleets and traffic on which prefixd loses to a simple policy.
-//! See docs/router/design.md#search-for-losses.
+//! See docs/contributing/router-design.md#search-for-losses.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on says so by panicking")]
 

@@ -1,4 +1,4 @@
-//! Decides whether a request waits in the queue. See docs/router/design.md.
+//! Decides whether a request waits in the queue. See docs/contributing/router-design.md.
 //!
 //! Each [`Obstacle`] has one check, which can hold the request or narrow its candidates. The checks run in this order:
 //! `check_caches`, `check_backlog`, and after the choice `check_prefills`. A held request is checked again at each

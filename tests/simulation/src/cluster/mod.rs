@@ -1,5 +1,5 @@
 //! The production code of the proxy and the router, in front of simulated engines. It runs within
-//! [`simulation::run`]; see docs/reliability.md.
+//! [`simulation::run`]; see docs/contributing/reliability.md.
 //!
 //! The nodes exchange their live state as they do in production (`links`). They read one index (`index`), since Raft
 //! has a simulation of its own. `holds` checks the queue of every node.

@@ -54,6 +54,11 @@ test *ARGS:
 ci *PARTS:
     .ci/run {{ PARTS }}
 
+# Lint the Python, JavaScript and shell files
+[group('check')]
+lint-scripts:
+    .ci/lint-scripts.sh
+
 # Run tests, and fail if a filter matches none
 [group('check')]
 suite *ARGS:

@@ -6,7 +6,7 @@ use crate::http_error::HttpError;
 use crate::http_server::MAX_BUFFER_BYTES;
 use crate::pem::IdentityFiles;
 use crate::tls_config::client_config_with;
-use crate::tls_trust::trusting_client_config;
+use crate::tls_trust::{system_certificates, trusting_client_config};
 use crate::{BaseUrl, FlagFile, TlsError, environment};
 use axum::body::Body;
 use hyper::header::{HOST, HeaderValue};
@@ -18,7 +18,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use parking_lot::Mutex;
 use rustls::ClientConfig;
-use rustls::pki_types::{CertificateDer, InvalidDnsNameError, ServerName};
+use rustls::pki_types::{InvalidDnsNameError, ServerName};
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -126,11 +126,6 @@ fn absolute_uri(server: &BaseUrl, target: &Uri) -> Result<Uri, InvalidUri> {
 pub fn connector(ca: Option<FlagFile>, identity: Option<IdentityFiles>, alpn: &[u8]) -> Result<Connector, TlsError> {
     let tls = client_config_with(ca.as_ref(), identity.as_ref(), alpn)?;
     Ok(HttpsConnector::from((tcp_connector(), tls)))
-}
-
-/// Loads the certificates that the system trusts. Unreadable files are skipped, because the others may suffice.
-pub(crate) fn system_certificates() -> Vec<CertificateDer<'static>> {
-    rustls_native_certs::load_native_certs().certs
 }
 
 fn tcp_connector() -> HttpConnector {

@@ -1,8 +1,7 @@
 //! TLS configurations for servers and clients.
 
-use crate::http_stream::system_certificates;
 use crate::pem::{CertificateError, Identity, IdentityFiles, certificates, crypto_provider, roots};
-use crate::tls_trust::{Origin, Trust};
+use crate::tls_trust::{Origin, Trust, system_certificates};
 use crate::{FileError, FlagFile};
 use rustls::client::Resumption;
 use rustls::server::{NoServerSessionStorage, VerifierBuilderError, WebPkiClientVerifier};

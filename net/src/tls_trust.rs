@@ -21,6 +21,11 @@ pub(crate) fn trusting_client_config(trusted: Vec<CertificateDer<'static>>) -> A
     Arc::new(Trust::store(trusted, Origin::System).client_config())
 }
 
+/// Loads the certificates that the system trusts. Unreadable files are skipped, because the others may suffice.
+pub(crate) fn system_certificates() -> Vec<CertificateDer<'static>> {
+    rustls_native_certs::load_native_certs().certs
+}
+
 /// Where the trusted certificates come from.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {

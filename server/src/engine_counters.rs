@@ -12,6 +12,8 @@ use std::time::Duration;
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 /// Totals whose start has moved by more than this belong to another process. A late heartbeat moves it a little.
 const MAX_DRIFT: Duration = Duration::from_mins(1);
+/// Largest change of [`Known::producer_offset`] while the engine and its producer keep running.
+const MAX_OFFSET_JITTER_SECONDS: f64 = 1.0;
 /// Time for which a reading is kept. The figures cover the same time.
 const RETENTION: Duration = Duration::from_hours(1);
 /// Maximum number of engines that are remembered.
@@ -45,6 +47,8 @@ pub(crate) struct EngineCounters(HashMap<ReplicaId, Known>);
 struct Known {
     totals: CacheCounters,
     age: Option<Duration>,
+    /// Seconds from the start of the totals to that of their producer. Unlike the ages, it doesn't depend on delays.
+    producer_offset: Option<f64>,
     read_us: u64,
     /// Time of the latest heartbeat, with or without totals.
     heard_us: u64,
@@ -56,7 +60,15 @@ impl EngineCounters {
     /// Records a reading. The first one of an engine counts nothing, because the time of its tokens is unknown.
     pub(crate) fn record(&mut self, id: &ReplicaId, reading: Reading) -> Increase {
         let Reading { at_us, totals, age, producer_age } = reading;
-        let known = totals.map(|totals| Known { totals, age, read_us: at_us, heard_us: at_us, was_down: false });
+        let producer_offset = age.zip(producer_age).map(|(age, producer)| age.as_secs_f64() - producer.as_secs_f64());
+        let known = totals.map(|totals| Known {
+            totals,
+            age,
+            producer_offset,
+            read_us: at_us,
+            heard_us: at_us,
+            was_down: false,
+        });
         let has_room = self.0.len() < MAX_ENGINES;
         let Some(previous) = self.0.get_mut(id) else {
             if let Some(known) = known.filter(|_| has_room) {
@@ -99,7 +111,11 @@ enum Continuity {
 
 fn continuity(previous: &Known, current: &Known, elapsed: Duration) -> Continuity {
     let (before, now) = (previous.totals.queried_tokens, current.totals.queried_tokens);
+    let offsets = previous.producer_offset.zip(current.producer_offset);
     match (previous.age, current.age) {
+        _ if offsets.is_some_and(|(a, b)| (a - b).abs() < MAX_OFFSET_JITTER_SECONDS) && now >= before / 2 => {
+            Continuity::Same
+        }
         (_, Some(age)) if age < elapsed => Continuity::Restarted,
         (Some(earlier), Some(age)) if age.abs_diff(earlier + elapsed) > MAX_DRIFT => Continuity::Unrelated,
         // The totals of a late heartbeat are only a little lower.
@@ -157,6 +173,18 @@ mod tests {
     fn the_totals_of_another_warm_engine_are_only_a_baseline() {
         let readings = [(0, Some(100), Some(50)), (5, Some(9_000), Some(900)), (6, Some(9_010), Some(901))];
         assert_eq!(count(&readings), (10, false));
+    }
+
+    #[test]
+    fn a_late_heartbeat_of_a_young_engine_is_no_restart() {
+        let id = ReplicaId { tenant: "t".into(), model: "m".into(), replica: "r".into() };
+        let mut counters = EngineCounters::default();
+        for (second, queried_tokens, age, expected) in [(0, 9_000, 5, 0), (14, 9_010, 6, 10)] {
+            let totals = Some(CacheCounters { queried_tokens, ..CacheCounters::default() });
+            let [age, producer_age] = [age, age - 3].map(|seconds| Some(Duration::from_secs(seconds)));
+            let increase = counters.record(&id, Reading { at_us: second * 1_000_000, totals, age, producer_age });
+            assert_eq!(increase.tokens.queried_tokens, expected);
+        }
     }
 
     #[test]

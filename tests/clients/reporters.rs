@@ -84,11 +84,13 @@ pub async fn a_replaced_reporter_stops(languages: &[Language]) {
     for (driver, replacement) in drivers.iter_mut().zip(&mut replacements) {
         driver.report(&prompt(1, BLOCKS)).await;
         replacement.report(&prompt(2, BLOCKS)).await;
-        let answer = driver.call(json!({"op": "report", "replica": "r1", "tokens": prompt(1, BLOCKS)})).await;
+        // A known prompt would cause no report.
+        let answer = driver.call(json!({"op": "report", "replica": "r1", "tokens": prompt(3, BLOCKS)})).await;
         let error = answer["error"].as_str().unwrap_or_default();
         assert!(error.contains("another process has registered"), "the {} client: {answer}", driver.client);
         driver.run(json!({"op": "close", "replica": "r1"})).await;
         wait_found(replacement, &prompt(2, BLOCKS)).await;
         expect_missing(replacement, &prompt(1, BLOCKS)).await;
+        expect_missing(replacement, &prompt(3, BLOCKS)).await;
     }
 }

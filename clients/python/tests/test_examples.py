@@ -201,6 +201,8 @@ async def test_the_gateway_serves_other_names_and_relays_the_last_failure(own_no
     node = own_node()
 
     async def answer(names: list[str], request: web.BaseRequest) -> web.Response:
+        if request.headers.get("x-api-key") == "wrong":
+            return web.Response(status=401)
         if request.path == "/v1/models":
             # The node must not learn the second name from its own probes.
             return web.json_response({"data": [{"id": name} for name in (names if "x-api-key" in request.headers else [MODEL])]})
@@ -231,6 +233,8 @@ async def test_the_gateway_serves_other_names_and_relays_the_last_failure(own_no
                 response = await post("alias", first=first)
                 assert (response.status, response.headers["x-engine"], response.headers["x-exact"]) == (200, "new", "false")
             assert (await post("unknown")).status == 400
+            async with http.get(f"http://{gateway}/v1/models", headers={"x-api-key": "wrong"}) as refused:
+                assert refused.status == 401
             for status in (429, 500):
                 response = await post(MODEL, status)
                 assert (response.status, response.headers["retry-after"], await response.json()) == (status, "7", {"status": status})

@@ -245,6 +245,17 @@ mod tests {
     }
 
     #[test]
+    fn an_engine_keeps_its_other_names_unless_the_model_is_renamed() {
+        let engine = Description { models: vec!["v2".into(), "chat".into()], ..Description::default() };
+        for (model, expected) in [(None, "v2 chat"), (Some("chat"), "chat v2"), (Some("own"), "own")] {
+            let api = EngineApi::new("a:1", None).unwrap();
+            let settings = EngineSettings { model: model.map(str::to_owned), ..EngineSettings::new(api) };
+            let Identity { model_id, other_names, .. } = settings.identity(&engine, 0, &BTreeMap::new());
+            assert_eq!([vec![model_id], other_names].concat().join(" "), expected);
+        }
+    }
+
+    #[test]
     fn a_sidecar_uses_no_socket_that_nobody_has_named() {
         let guessed = Sockets { events: "tcp://a:5557".into(), replay: Some("tcp://a:5657".into()) };
         let engine = Description { events: Events::On([(0, guessed)].into()), ..Description::default() };

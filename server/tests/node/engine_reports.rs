@@ -417,7 +417,7 @@ async fn the_increases_of_an_engines_counters_are_its_measured_hits() {
         server.metric(&format!("prefixd_registered_engine_prompt_tokens_total{{kind=\"{kind}\"}}")).await
     };
     wait_until("the hits are counted", async || tokens("found").await == Some(70.0)).await;
-    assert_eq!(tokens("queried").await, Some(200.0));
+    assert_eq!(tokens("queried").await, Some(210.0));
     assert_eq!(server.metric("prefixd_registered_engines{state=\"active\"}").await, Some(1.0));
     server.stop().await;
 }

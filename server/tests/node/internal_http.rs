@@ -156,7 +156,7 @@ async fn rejects_other_methods_and_paths() {
     for path in ["/snapshot", "/policy", "/probe"] {
         assert_eq!(server.get(path).await.0, 404, "{path} must not be public");
     }
-    let oversized = " ".repeat(2 << 20);
+    let oversized = " ".repeat(20 << 20);
     assert_eq!(server.internal("POST", "/policy", &oversized).await.0, 413);
     server.stop().await;
 }
@@ -206,5 +206,15 @@ async fn lfu_keeps_an_entry_that_lookups_returned() {
     assert_eq!(client.lookup_route(lookup("p2")).await.unwrap().into_inner().reason_code, "AFFINITY_HINT");
     let evicted = "inferencecache_index_evictions_total{algorithm=\"lfu\",reason=\"cap\"}";
     assert_eq!(server.metric(evicted).await, Some(1.0));
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_lookup_that_is_too_large_once_decompressed_names_the_limit() {
+    let server = Server::start().await;
+    let mut client = server.client().await.send_compressed(tonic::codec::CompressionEncoding::Gzip);
+    let request = wire::LookupRouteRequest { prompt_text: "a".repeat(20 << 20), ..lookup("a") };
+    let status = client.lookup_route(request).await.unwrap_err();
+    assert!(status.message().contains("decompressed message is larger"), "{status}");
     server.stop().await;
 }

@@ -128,6 +128,18 @@ fn deletes_unfinished_snapshots() {
 }
 
 #[test]
+fn opens_beside_remains_that_cannot_be_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    // Not even root can delete a file as a directory.
+    for name in ["old-00000000000000000001", "tmp-00000000000000000001"] {
+        fs::write(dir.path().join(name), "").unwrap();
+    }
+    let (store, _) = open(dir.path());
+    assert!(store.delete_obsolete().is_err());
+    assert_eq!(read(&take(&store, 1, &records(1, 3))).unwrap(), records(1, 3));
+}
+
+#[test]
 fn deletes_an_obsolete_generation_that_cannot_be_renamed() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open(dir.path());

@@ -68,6 +68,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_engine_serves_the_further_names_of_its_heartbeat() {
+        let engine = Engine::uncontacted("a".into(), None);
+        engine.describe(&[], &["chat".into()], 0..0);
+        assert_eq!(engine.model_names().unwrap(), ["chat"]);
+    }
+
+    #[test]
     fn a_request_counts_ranks_from_the_first_of_the_server() {
         let engine = Engine::uncontacted("a".into(), None);
         engine.describe(&[], &[], 4..8);

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Writes docs/index/overview.webp: the overview of three nodes without the router, while the example gateway sends chats
-# to four simulated engines. Uses the release build, or the program in PREFIXD_BINARY. Needs chromium, curl, iproute2,
+# Writes docs/index/overview.webp: the overview of three nodes, while the example gateway sends chats to four simulated
+# engines, which also tokenize them. Uses the release build, or the program in PREFIXD_BINARY. Needs chromium, curl, iproute2,
 # and `pip install ./clients/python aiohttp`.
 set -euo pipefail
 
@@ -14,7 +14,7 @@ folder=$(mktemp --directory)
 trap 'rm -rf "$folder"' EXIT
 export PREFIXD_SERVER=127.0.0.1:19000,127.0.0.1:19010,127.0.0.1:19020
 
-"$prefixd" dev --data-dir "$folder/nodes" &
+"$prefixd" dev --data-dir "$folder/nodes" -- --engine-networks=127.0.0.1/32 &
 curl --fail --silent --retry 60 --retry-delay 1 --retry-all-errors http://127.0.0.1:19001/readyz
 for port in 8001 8002 8003 8004; do
     # The caches are too small for all chats, so the engines keep reporting changes.

@@ -25,15 +25,12 @@ const LINK_BYTES: usize = 32;
 /// Maximum number of updates of resume points for one event. Crafted events would need a number that is quadratic in
 /// their size.
 const MAX_STEPS: usize = 1 << 22;
-/// The value of [`Hybrid::block_size`] after the [fallback](super::fallback), which state files thereby keep.
-const IGNORED: u32 = u32::MAX;
 
 /// The sparse groups of an engine; none unless its model is hybrid.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Hybrid {
     groups: Vec<Group>,
-    /// Block size for which the windows were counted, or [`IGNORED`].
-    block_size: u32,
+    windows: Windows,
     /// Copies in each group, by name.
     copies: HashMap<u64, [u8; MAX_GROUPS]>,
     links: BTreeSet<Link>,
@@ -49,6 +46,40 @@ pub(super) struct Hybrid {
     /// Updates of resume points for the current event.
     #[serde(skip)]
     steps: usize,
+}
+
+/// The state of the windows of all groups. State files have it as a block size, or as `u32::MAX` for `Ignored`.
+#[derive(Copy, Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
+#[serde(from = "u32", into = "u32")]
+enum Windows {
+    /// The windows were counted in blocks of this size.
+    Counted { block_size: u32 },
+    /// The [fallback](super::fallback) has begun.
+    Ignored,
+}
+
+impl Default for Windows {
+    fn default() -> Self {
+        Self::Counted { block_size: 0 }
+    }
+}
+
+impl From<u32> for Windows {
+    fn from(stored: u32) -> Self {
+        match stored {
+            u32::MAX => Self::Ignored,
+            block_size => Self::Counted { block_size },
+        }
+    }
+}
+
+impl From<Windows> for u32 {
+    fn from(windows: Windows) -> Self {
+        match windows {
+            Windows::Counted { block_size } => block_size,
+            Windows::Ignored => u32::MAX,
+        }
+    }
 }
 
 /// The name of a chunk's last block, the index of its group, and its storage.
@@ -113,11 +144,11 @@ impl Hybrid {
     /// Forgets all blocks, and ignores all further events of the sparse groups.
     pub(super) fn ignore(&mut self) {
         self.clear();
-        self.block_size = IGNORED;
+        self.windows = Windows::Ignored;
     }
 
     pub(super) fn is_ignored(&self) -> bool {
-        self.block_size == IGNORED
+        self.windows == Windows::Ignored
     }
 
     /// Forgets the place of a block in its prompt.
@@ -137,11 +168,11 @@ impl Hybrid {
 
     /// Number of consecutive blocks that a group needs at the end of a hit.
     fn window_blocks(&self, group: &Group) -> u16 {
-        if group.block_size != self.block_size {
+        if self.windows != (Windows::Counted { block_size: group.block_size }) {
             // The names of blocks with another size have no known position, so only the last block counts.
             return 1;
         }
-        let blocks = group.window.saturating_sub(1).div_ceil(self.block_size.max(1));
+        let blocks = group.window.saturating_sub(1).div_ceil(group.block_size.max(1));
         u16::try_from(blocks).unwrap_or(u16::MAX).max(1)
     }
 
@@ -313,7 +344,7 @@ impl BlockMap {
 
     /// Finds all resume points again, after a change of the groups or of a block size.
     fn recount_windows(&mut self) {
-        self.hybrid.block_size = self.block_size;
+        self.hybrid.windows = Windows::Counted { block_size: self.block_size };
         let longest = self.hybrid.longest_window();
         for slot in 0..slot_of(self.blocks.len()) {
             let block = &self.blocks[slot as usize];
@@ -332,7 +363,7 @@ impl BlockMap {
         if !self.hybrid.has_groups() {
             return;
         }
-        if self.hybrid.block_size != self.block_size {
+        if self.hybrid.windows != (Windows::Counted { block_size: self.block_size }) {
             self.recount_windows();
         }
         if let Some(name) = name.filter(|name| self.hybrid.copies.contains_key(name)) {
@@ -424,5 +455,18 @@ impl BlockMap {
         // Unlike `change`, this frees no slot, which the caller might still be using.
         self.change_one(slot, |entry| entry.gpu_copies = copies(entry.gpu_copies));
         Some(slot)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn state_files_have_the_windows_as_one_number() {
+        for (windows, stored) in [(Windows::Ignored, "4294967295"), (Windows::Counted { block_size: 16 }, "16")] {
+            assert_eq!(serde_json::to_string(&windows).unwrap(), stored);
+            assert_eq!(serde_json::from_str::<Windows>(stored).unwrap(), windows);
+        }
     }
 }

@@ -1,5 +1,5 @@
-//! Tasks, threads, the network and the disk, as a node uses them. Random numbers and the wall clock come from
-//! [`prefixd_net::environment`], and all other clocks from tokio.
+//! Tasks, threads, the network, the disk and the clock behind cluster time, as a node uses them. Random numbers and the
+//! wall clock come from [`prefixd_net::environment`], and all timers from tokio. `clippy.toml` bans the other sources.
 //!
 //! The tests of this crate replace these items, so that whole nodes can run in a deterministic simulation. A run
 //! repeats only if a node starts all its tasks here, and if each `select!` is `biased`: tokio's random order can't be
@@ -11,23 +11,52 @@ pub(crate) use crate::simulation::environment::*;
 pub(crate) use real::*;
 
 /// The environment outside of a simulation.
+#[cfg_attr(
+    not(test),
+    expect(clippy::disallowed_methods, reason = "the rest of the crate calls them through this module")
+)]
 pub(crate) mod real {
     use prefixd_storage::{FaultHook, FileLog, LogStore};
     use std::io;
     use std::net::{SocketAddr, ToSocketAddrs};
     use std::sync::Arc;
+    use std::time::Duration;
     use tokio::net::TcpStream;
+    use tokio::task::JoinHandle;
+    use tokio::time::Instant;
 
     pub(crate) use futures::executor::block_on;
     pub(crate) use openraft::impls::TokioRuntime as RaftRuntime;
     pub(crate) use prefixd_storage::disk_free_bytes;
     pub(crate) use tokio::runtime::Handle;
-    pub(crate) use tokio::task::{spawn, spawn_blocking};
     pub(crate) use tonic::transport::Channel;
 
     #[derive(Debug, thiserror::Error)]
     #[error("a blocking call failed: {0}")]
     struct BlockingCallFailed(#[source] tokio::task::JoinError);
+
+    /// The monotonic clock of this machine.
+    pub(crate) struct MonotonicClock(Instant);
+
+    impl MonotonicClock {
+        pub(crate) fn start() -> Self {
+            Self(Instant::now())
+        }
+
+        pub(crate) fn elapsed(&self) -> Duration {
+            self.0.elapsed()
+        }
+    }
+
+    /// Starts a task.
+    pub(crate) fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+        tokio::spawn(task)
+    }
+
+    /// Starts a blocking function outside of the async threads.
+    pub(crate) fn spawn_blocking<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+        tokio::task::spawn_blocking(call)
+    }
 
     /// Runs a blocking function outside of the async threads.
     pub(crate) async fn blocking<T: Send + 'static>(

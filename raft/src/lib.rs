@@ -14,8 +14,14 @@
 //! - `consensus`: the implementations of openraft's traits
 //! - `state`: the thread that owns the index, snapshots, and cluster time
 //! - `transport`: channels to peers
+//! - `invariants`: the assertions that protect acknowledged writes
 //! - `entry_codec`: the encoding of log entries
 //! - `environment`: tasks, threads, the network and the disk, which the simulation replaces
+
+#![cfg_attr(
+    test,
+    expect(clippy::disallowed_methods, reason = "tests outside of the simulation use the real environment")
+)]
 
 mod cluster_id;
 mod config;
@@ -28,6 +34,7 @@ mod entry_codec;
 mod environment;
 pub mod finding_codes;
 mod health;
+mod invariants;
 mod member;
 mod membership;
 mod node;

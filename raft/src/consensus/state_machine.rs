@@ -5,6 +5,7 @@
 //! meanwhile.
 
 use crate::environment::{blocking, blocking_write};
+use crate::invariants;
 use crate::state::apply_thread::{AppliedState, ApplyHandle, SnapshotPoint};
 use crate::state::snapshot_codec::{self, SnapshotFile};
 use crate::types::{Entry, LogId, StoredMembership, TypeConfig, log_id};
@@ -40,6 +41,7 @@ async fn apply_batch(
     responders: &mut Vec<Option<ApplyResponder<TypeConfig>>>,
 ) -> io::Result<()> {
     let replies = state.apply(std::mem::take(entries)).await?;
+    invariants::assert_one_reply_each(responders.len(), replies.len());
     for (responder, reply) in responders.drain(..).zip(replies) {
         if let Some(responder) = responder {
             responder.send(reply);

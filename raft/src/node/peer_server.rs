@@ -4,6 +4,7 @@
 
 use crate::consensus::instance::{Raft, RunningRaft};
 use crate::entry_codec;
+use crate::invariants::can_share_log;
 use crate::node::apply_backlog::ApplyBacklog;
 use crate::node::elections::{VoteKind, answer_probe, answer_vote};
 use crate::node::{Inner, live_channel};
@@ -162,20 +163,21 @@ impl NodeService {
         }
     }
 
-    /// Fails if a leader's log with these entries can't contain the entries that this node has applied. Raft must not
-    /// see such a request, because it would replace the applied entries or take them for the leader's.
+    /// Fails if a leader's log with these entries can't contain the entries that this node knows to be committed. Raft
+    /// must not see such a request, because it would take these entries for the leader's.
     fn check_leader_log<'a>(&self, leader: Vote, ids: impl IntoIterator<Item = &'a LogId>) -> Result<(), Status> {
         let context = &self.node.context;
         if context.untrusted_disk.initialized() || context.fatal_error.initialized() {
             return Err(self.raft_not_running());
         }
-        let Some(applied) = context.state.published.summary().applied else { return Ok(()) };
-        let own = self.node.storage.log.store().state().vote;
+        let log = self.node.storage.log.store().state();
+        let Some(committed) = log.committed.max(context.state.published.summary().applied) else { return Ok(()) };
+        let own = log.vote;
         // A deposed leader may still send entries that were never committed.
         let is_deposed = own.is_some_and(|own| leader.term < own.term);
         let is_second_leader =
             own.is_some_and(|own| own.committed && own.term == leader.term && own.voted_for != leader.voted_for);
-        let has_diverged = is_second_leader || ids.into_iter().any(|id| !can_share_log(log_pos(id), applied));
+        let has_diverged = is_second_leader || ids.into_iter().any(|id| !can_share_log(log_pos(id), committed));
         if is_deposed || !has_diverged {
             return Ok(());
         }
@@ -183,9 +185,9 @@ impl NodeService {
         let samples = context.cluster_samples();
         let member = samples.values().map(|peer| &peer.status).find(|status| Some(status.node_id) == leader.voted_for);
         if member.is_some_and(|member| member.term == leader.term && member.leader == leader.voted_for) {
-            context.stop_using_disk_ahead_of_leader(applied.index);
+            context.stop_using_disk_ahead_of_leader(committed.index);
         }
-        Err(Status::failed_precondition(format!("the caller lacks the committed log entry {}", applied.index)))
+        Err(Status::failed_precondition(format!("the caller lacks the committed log entry {}", committed.index)))
     }
 
     /// Fails while the disk is low on space. Call it before anything is written.
@@ -196,11 +198,6 @@ impl NodeService {
             None => Ok(()),
         }
     }
-}
-
-/// True if one log can have both positions. The terms in a log never decrease.
-fn can_share_log(a: LogPos, b: LogPos) -> bool {
-    a.term == b.term || a.term.cmp(&b.term) == a.index.cmp(&b.index)
 }
 
 fn hex(bytes: &[u8]) -> String {

@@ -243,5 +243,5 @@ fn crashes_right_after_elections_never_give_a_term_two_leaders() {
 #[test]
 fn detects_a_vote_that_is_not_persisted_without_looking_at_disks() {
     let options = |seed| RunOptions { bug: PlantedBug::VoteNotPersisted, checks_disks: false, ..RunOptions::new(seed) };
-    assert_some_seed_violates(0, &[Invariant::OneLeader], |seed| run(options(seed), crash_after_each_election()));
+    assert_some_seed_violates(28, &[Invariant::OneLeader], |seed| run(options(seed), crash_after_each_election()));
 }

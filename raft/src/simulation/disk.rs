@@ -521,7 +521,8 @@ impl LogStore for SimulatedLog {
         let Some(first_removed) = removed.keys().next().copied() else { return Ok(()) };
         count("truncation", log.host, (first_removed, 0));
         let state = log.state();
-        check(Invariant::KeepsCommitted, state.committed.is_none_or(|pos| pos.index < first_removed), || {
+        let keeps_committed = state.committed.is_none_or(|pos| pos.index < first_removed);
+        check(Invariant::KeepsCommitted, keeps_committed || !world().options.checks_disks, || {
             format!("host {} deletes the entries from {first_removed} on, after {:?}", log.host, state.committed)
         });
         let last = log.records.borrow().values().next_back().map(|record| record.pos).or(state.purged);

@@ -2,6 +2,7 @@
 
 use crate::environment::real;
 use crate::simulation::disk::{self, FullDisk, SimulatedLog};
+use crate::simulation::hosts::Drift;
 use crate::simulation::process::Process;
 use crate::simulation::{executor, network};
 use futures::FutureExt;
@@ -24,6 +25,24 @@ use tokio::sync::oneshot;
 use tokio::task::JoinError;
 
 pub(crate) use network::Channel;
+
+/// In a simulation, the clock has the drift of its host.
+pub(crate) struct MonotonicClock {
+    clock: real::MonotonicClock,
+    drift: Drift,
+}
+
+impl MonotonicClock {
+    pub(crate) fn start() -> Self {
+        let process = executor::is_running().then(Process::try_current).flatten();
+        let drift = process.map(|process| process.host.monotonic_drift).unwrap_or_default();
+        Self { clock: real::MonotonicClock::start(), drift }
+    }
+
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.drift.measure(self.clock.elapsed())
+    }
+}
 
 /// Waits for the result of a task. Dropping the handle doesn't end the task.
 pub(crate) struct JoinHandle<T>(BoxFuture<'static, Result<T, JoinError>>);
@@ -113,6 +132,9 @@ pub(crate) fn spawn_thread(name: &str, task: impl Future<Output = ()> + Send + '
     }
     let mut task = task.boxed();
     let id = executor::spawn(poll_fn(move |context| {
+        if Process::current().is_apply_stalled.get() {
+            return Poll::Pending;
+        }
         let polled = task.poll_unpin(context);
         Process::current().check_applied();
         polled
@@ -131,6 +153,7 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
         if let Some(value) = future.as_mut().now_or_never() {
             return value;
         }
+        Process::current().is_apply_stalled.set(false);
         executor::poll_task(Process::current().apply_task.get());
     }
 }

@@ -1,15 +1,18 @@
-//! The hosts of a run. A host has a name, an IP address, a wall clock and a disk, and runs at most one process.
+//! The hosts of a run. A host has a name, an IP address, two clocks and a disk, and runs at most one process.
 
 use crate::config::{BootstrapMode, Peer};
 use crate::simulation::disk::Disk;
 use crate::simulation::executor::{self, ROOT_GROUP, pause_ms, pick, random_in};
 use crate::simulation::process::Process;
 use crate::simulation::world::{WALL_AT_START_US, count, world};
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::rc::Rc;
+use std::time::Duration;
 
 pub(super) const MAX_HOSTS: u64 = 6;
 /// The node port of every host.
@@ -23,6 +26,18 @@ pub(super) struct Flags {
     pub(super) bootstrap: BootstrapMode,
 }
 
+/// How much faster than the true time a clock runs, in parts per million.
+#[derive(Copy, Clone, Debug, Default)]
+pub(super) struct Drift(i64);
+
+impl Drift {
+    /// Returns what the clock shows after this much true time.
+    pub(super) fn measure(self, elapsed: Duration) -> Duration {
+        let elapsed_us = elapsed.as_micros() as i64;
+        Duration::from_micros((elapsed_us + elapsed_us * self.0 / 1_000_000) as u64)
+    }
+}
+
 pub(super) struct Host {
     /// From 1 to [`MAX_HOSTS`].
     pub(super) number: u64,
@@ -34,8 +49,8 @@ pub(super) struct Host {
     /// The address that the name server has for this host.
     pub(super) name_record: Cell<Option<IpAddr>>,
     pub(super) clock_offset_us: Cell<i64>,
-    /// Drift of the wall clock, in parts per million.
-    clock_drift: i64,
+    wall_drift: Drift,
+    pub(super) monotonic_drift: Drift,
     pub(super) process: RefCell<Option<Rc<Process>>>,
     /// The message with which the last process has ended, if an operator must act.
     pub(super) last_error: RefCell<Option<String>>,
@@ -47,7 +62,9 @@ fn ip_address(number: u64) -> IpAddr {
 
 impl Host {
     /// Creates a host whose data directory is below `dir`.
-    pub(super) fn new(number: u64, dir: &Path) -> Self {
+    pub(super) fn new(number: u64, dir: &Path, seed: u64) -> Self {
+        // A generator of its own leaves all other draws of the seeds that tests name as they are.
+        let mut drift_rng = SmallRng::seed_from_u64(seed.wrapping_mul(MAX_HOSTS).wrapping_add(number));
         Self {
             number,
             flags: RefCell::default(),
@@ -55,7 +72,9 @@ impl Host {
             ip: Cell::new(Some(ip_address(number))),
             name_record: Cell::new(Some(ip_address(number))),
             clock_offset_us: Cell::new(random_in(-50_000..=50_000)),
-            clock_drift: random_in(-200..=200),
+            wall_drift: Drift(random_in(-200..=200)),
+            // Ten times that of a poor oscillator, because a run is short.
+            monotonic_drift: Drift(drift_rng.random_range(-2_000..=2_000)),
             process: RefCell::default(),
             last_error: RefCell::default(),
         }
@@ -92,9 +111,8 @@ impl Host {
 
     /// The wall clock in microseconds since the Unix epoch.
     pub(super) fn wall_us(&self) -> u64 {
-        let elapsed_us = executor::elapsed().as_micros() as i64;
-        let drift_us = elapsed_us * self.clock_drift / 1_000_000;
-        WALL_AT_START_US.saturating_add_signed(elapsed_us + drift_us + self.clock_offset_us.get())
+        let elapsed_us = self.wall_drift.measure(executor::elapsed()).as_micros() as i64;
+        WALL_AT_START_US.saturating_add_signed(elapsed_us + self.clock_offset_us.get())
     }
 
     /// Takes a free address like a new pod. It is often the former address of another host, and the name server learns

@@ -10,7 +10,7 @@ use crate::simulation::hosts::{self, Host};
 use crate::simulation::recoveries;
 use crate::simulation::world::{Invariant, Limit, check, count, fail, trace, world};
 use crate::types::TypeConfig;
-use crate::{Limits, Node};
+use crate::{Limits, Node, invariants};
 use openraft::RaftMetrics;
 use prefixd_index::command::ClusterMeta;
 use std::cell::{Cell, OnceCell, RefCell};
@@ -30,6 +30,8 @@ pub(super) struct Process {
     pub(super) group: Group,
     /// The task that stands for the thread that owns the index.
     pub(super) apply_task: Cell<TaskId>,
+    /// True while that thread gets no CPU time. It continues as soon as another thread waits for it.
+    pub(super) is_apply_stalled: Cell<bool>,
     /// Requests a planned stop.
     pub(super) stop: Notify,
     node: OnceCell<Node>,
@@ -81,6 +83,7 @@ pub(super) fn start(host: &Rc<Host>) {
         host: host.clone(),
         group: executor::new_group(),
         apply_task: Cell::default(),
+        is_apply_stalled: Cell::default(),
         stop: Notify::new(),
         node: OnceCell::new(),
         checked_index: Cell::default(),
@@ -254,7 +257,9 @@ impl Process {
         let starts_on_full_disk = !has_started && host.disk.faults.is_full.get();
         let has_disk_fault = starts_on_full_disk || host.disk.log().is_some_and(|log| log.has_failed_for_good());
         let is_refused = self.node.get().is_some() && host.cluster_id().is_none();
-        if error.contains("panicked") || !(has_disk_fault || is_refused) {
+        if error.contains(invariants::BROKEN) {
+            fail(Invariant::Asserted, format!("host {} has ended: {error}", host.number));
+        } else if error.contains("panicked") || !(has_disk_fault || is_refused) {
             fail(Invariant::Alive, format!("host {} has ended: {error}", host.number));
         } else if has_disk_fault {
             count("process ended by a disk failure", host.number, (0, 0));

@@ -7,11 +7,29 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Seeds of the main scenario at full size.
 const SEEDS: u64 = 1_000;
+/// Seeds of the main scenario in CI. A quick run plays ten.
+const CI_SEEDS: u64 = 200;
 /// Seeds within which a planted bug must be found.
 const PLANTED_SEEDS: u64 = 4_000;
 /// Events that must happen at least once in so many seeds, so that the runs prove something.
-const EXPECTED_EVENTS_SEEDS: u64 = 200;
-const EXPECTED_EVENTS: &[&str] = &[
+const EXPECTED_EVENTS: [(u64, &[&str]); 2] = [(10, COMMON_EVENTS), (CI_SEEDS, RARE_EVENTS)];
+const COMMON_EVENTS: &[&str] = &[
+    "access counts",
+    "acknowledged",
+    "acknowledged early",
+    "audit",
+    "cluster adopted",
+    "crash",
+    "leader",
+    "not acknowledged",
+    "packet lost",
+    "partition",
+    "purge",
+    "report queued",
+    "sweep",
+    "unsynced write lost",
+];
+const RARE_EVENTS: &[&str] = &[
     "a disk is damaged",
     "a disk is lost",
     "a disk is rolled back",
@@ -21,15 +39,9 @@ const EXPECTED_EVENTS: &[&str] = &[
     "a node is removed by --members",
     "a node is removed by command",
     "a stopped node is removed",
-    "access counts",
-    "acknowledged",
-    "acknowledged early",
     "address reused",
-    "audit",
     "clock jump",
-    "cluster adopted",
     "connection timed out",
-    "crash",
     "crash of all",
     "data held up",
     "disk full",
@@ -38,29 +50,21 @@ const EXPECTED_EVENTS: &[&str] = &[
     "failed sync",
     "files moved aside",
     "given up",
-    "leader",
     "leader isolated, others restarted",
     "leader transfer",
     "log opened again",
     "name server down",
     "no early acknowledgment",
-    "not acknowledged",
-    "packet lost",
-    "partition",
     "planned stop",
     "policy set",
     "process ended by a disk failure",
-    "purge",
     "recovery finished",
     "removal lost",
     "repeat skipped",
     "report lost",
-    "report queued",
     "slow link",
     "snapshot installed",
-    "sweep",
     "truncation",
-    "unsynced write lost",
     "update over a limit",
     "write to a full disk",
 ];
@@ -111,11 +115,13 @@ pub(super) fn play(seeds: Range<u64>, run: impl Fn(u64) -> Outcome + Sync) -> Ev
 
 #[test]
 fn all_invariants_hold_under_random_faults() {
-    let seeds = prefixd_test_seeds::seeds(if size() == Size::Full { SEEDS } else { scaled(EXPECTED_EVENTS_SEEDS) });
+    let seeds = prefixd_test_seeds::seeds(if size() == Size::Full { SEEDS } else { scaled(CI_SEEDS) });
     let counts = play(seeds.clone(), |seed| run_cluster(RunOptions::new(seed)));
-    let least = (seeds.end - seeds.start) / EXPECTED_EVENTS_SEEDS;
-    let rare: Vec<_> = EXPECTED_EVENTS.iter().filter(|event| counts.of(event) < least).collect();
-    assert!(rare.is_empty(), "hardly ever in the seeds {seeds:?}: {rare:?}");
+    for (seeds_per_event, events) in EXPECTED_EVENTS {
+        let least = (seeds.end - seeds.start) / seeds_per_event;
+        let rare: Vec<_> = events.iter().filter(|event| counts.of(event) < least).collect();
+        assert!(rare.is_empty(), "hardly ever in the seeds {seeds:?}: {rare:?}");
+    }
 }
 
 #[test]
@@ -179,7 +185,7 @@ fn detects_a_vote_that_is_not_persisted() {
 
 #[test]
 fn detects_an_ignored_sync_failure() {
-    assert_detected(50, PlantedBug::FailedSyncIgnored, true, &[Invariant::OnQuorum]);
+    assert_detected(52, PlantedBug::FailedSyncIgnored, true, &[Invariant::OnQuorum]);
 }
 
 #[test]

@@ -59,6 +59,7 @@ pub(super) enum Invariant {
     Vote,
     Positions,
     Alive,
+    Asserted,
     Recovery,
     LostQuorum,
     Failover,
@@ -88,6 +89,7 @@ impl fmt::Display for Invariant {
             Invariant::Vote => "a saved vote is never lost",
             Invariant::Positions => "purged <= snapshot <= applied <= committed",
             Invariant::Alive => "no node stops by itself",
+            Invariant::Asserted => "the assertions of the nodes hold",
             Invariant::Recovery => "the cluster recovers when the faults end",
             Invariant::LostQuorum => "a node allows a recovery only if the quorum is lost",
             Invariant::Failover => "a leader is replaced promptly if it can't serve, and only then",
@@ -109,8 +111,8 @@ pub(super) enum Limit {
 }
 
 /// The invariants that hold even after [`Limit::UnnoticedCopy`].
-const HOLD_WITH_OLD_COPIES: [Invariant; 4] =
-    [Invariant::OneCluster, Invariant::KeepsCommitted, Invariant::Recovery, Invariant::Progress];
+const HOLD_WITH_OLD_COPIES: [Invariant; 5] =
+    [Invariant::OneCluster, Invariant::KeepsCommitted, Invariant::Asserted, Invariant::Recovery, Invariant::Progress];
 
 /// Options of a run.
 #[derive(Clone, Debug)]
@@ -269,11 +271,12 @@ impl World {
     pub(super) fn begin(options: RunOptions) {
         set_simulation(Some(Arc::new(NodeEnvironment(Mutex::new(StdRng::seed_from_u64(options.seed))))));
         let dir = temporary_dir();
+        let seed = options.seed;
         WORLD.set(Some(Rc::new(Self {
             options,
             parameters: Parameters::draw(),
             conditions: Cell::default(),
-            hosts: (1..=MAX_HOSTS).map(|number| Rc::new(Host::new(number, dir.path()))).collect(),
+            hosts: (1..=MAX_HOSTS).map(|number| Rc::new(Host::new(number, dir.path(), seed))).collect(),
             name_server_down_until: Cell::default(),
             logs: RefCell::default(),
             durable: RefCell::default(),

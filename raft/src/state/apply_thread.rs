@@ -8,7 +8,8 @@
 
 use crate::config::Limits;
 use crate::entry_codec;
-use crate::environment;
+use crate::environment::{self, MonotonicClock};
+use crate::invariants;
 use crate::runtime::panic_message;
 use crate::state::change_history::ChangeHistory;
 use crate::state::cluster_clock::ClusterClock;
@@ -32,7 +33,6 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::Instant;
 
 /// Jobs that may wait for the thread.
 const QUEUE_JOBS: usize = 64;
@@ -181,7 +181,7 @@ impl ApplyHandle {
         let published = Arc::new(Published {
             view: ArcSwap::from_pointee(state.index.view()),
             clock: ClusterClock::default(),
-            started_at: Instant::now(),
+            monotonic: MonotonicClock::start(),
             applied: watch::Sender::new(state.applied.map_or(0, |pos| pos.index)),
             snapshot_progress: watch::Sender::new(None),
             summary: Mutex::default(),
@@ -406,11 +406,7 @@ impl ApplyThread {
             && let Some(entry) = entries.pop_front()
         {
             let pos = log_pos(&entry.log_id);
-            debug_assert!(
-                self.state.applied.is_none_or(|last| pos.index > last.index && pos.term >= last.term),
-                "entries are applied once and in order, but {pos:?} follows {:?}",
-                self.state.applied
-            );
+            invariants::assert_applied_in_order(self.state.applied, pos);
             let reply = match entry.payload {
                 Payload::Blank => Reply::default(),
                 Payload::Membership(membership) => {
@@ -563,7 +559,7 @@ impl ApplyThread {
     fn install(&mut self, load: LoadState) -> io::Result<()> {
         let applied_before = self.state.applied;
         self.state = if self.has_room_for_second_index() { load()? } else { self.load_in_place(load)? };
-        debug_assert!(self.state.applied >= applied_before, "a snapshot has undone the entry {applied_before:?}");
+        invariants::assert_snapshot_undoes_nothing(applied_before, self.state.applied);
         self.snapshot_id = None;
         self.published.snapshot_progress.send_replace(None);
         self.counters.meta_was_set = true;

@@ -1,6 +1,7 @@
 //! What the apply thread publishes for readers: the view of the index, the cluster time, recent digests and counters.
 //! Readers never wait for a *job* of that thread, such as applying entries: the locks here are held only briefly.
 
+use crate::environment::MonotonicClock;
 use crate::runtime::micros;
 use crate::state::apply_load::ApplyLoad;
 use crate::state::change_history::ChangeHistory;
@@ -17,7 +18,6 @@ use prefixd_storage::LogPos;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 /// Number of recent digests that are kept for operators.
 const MAX_DIGESTS: usize = 16_384;
@@ -64,7 +64,7 @@ pub(crate) struct StateSummary {
 pub(crate) struct Published {
     pub(crate) view: ArcSwap<View>,
     pub(crate) clock: ClusterClock,
-    pub(super) started_at: Instant,
+    pub(super) monotonic: MonotonicClock,
     pub(super) applied: watch::Sender<u64>,
     /// The index entries that the snapshot in progress has read, rounded up to whole slices; `None` without a snapshot.
     pub(crate) snapshot_progress: watch::Sender<Option<u64>>,
@@ -84,7 +84,7 @@ pub(crate) struct Published {
 impl Published {
     /// Monotonic clock of the process in microseconds.
     pub(crate) fn mono_us(&self) -> u64 {
-        micros(self.started_at.elapsed())
+        micros(self.monotonic.elapsed())
     }
 
     /// Current cluster time.

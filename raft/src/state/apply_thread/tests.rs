@@ -3,6 +3,7 @@ use crate::types::log_id;
 use prefixd_index::RecordDigest;
 use prefixd_index::command::{Batch, Probe, StampedCommand};
 use prefixd_index::delta::{Chain, Delta, EntryGroup};
+use tokio::time::Instant;
 
 #[tokio::test]
 async fn a_large_index_is_freed_before_a_snapshot_is_loaded() {

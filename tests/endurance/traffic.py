@@ -14,6 +14,8 @@ from engines import BLOCK_TOKENS, HASH_BYTES, MODEL, Segment
 GUARANTEED_SECONDS = 25 * 60
 # The default of the client.
 LOOKUP_TIMEOUT_SECONDS = 0.5
+# The share of the conversations that call `Choose` instead of `LookupRoute`.
+CHOOSE_SHARE = 1 / 3
 
 
 @dataclasses.dataclass(slots=True)
@@ -72,10 +74,11 @@ class Gateway:
         while True:
             engine = random.choice(self.engines)
             prompt = [random.choice(self.system_prompts)]
+            uses_choose = random.random() < CHOOSE_SHARE
             for turn in range(random.randint(2, 8)):
                 await asyncio.sleep(random.uniform(5, 25))
                 prompt.append(Segment(random.randint(2, 2 * self.turn_blocks), parent=prompt[-1]))
-                lookup = await self.look_up(engine, prompt)
+                lookup = await self.look_up(engine, prompt, uses_choose)
                 if turn > 0:
                     self.turn_lookups.append(lookup)
                 engine.compute(prompt)
@@ -88,26 +91,37 @@ class Gateway:
                 engine, prompt = random.choice(self.finished)
                 self.late_lookups.append(await self.look_up(engine, prompt))
 
-    async def look_up(self, engine, prompt):
+    async def look_up(self, engine, prompt, uses_choose=False):
         tokens = []
         for segment in prompt:
             tokens += segment.tokens()
         cached = engine.cached_blocks(prompt)
         start = time.monotonic()
         stalled_before = self.stall_clock.seconds()
-        route = await self.client.lookup_route(MODEL, tokens, timeout=LOOKUP_TIMEOUT_SECONDS)
+        call = self.call_choose if uses_choose else self.call_lookup_route
+        found_tokens, error = await call(engine, tokens)
         end = time.monotonic()
         stalled_seconds = self.stall_clock.seconds() - stalled_before
 
-        error = None
-        if route.error is not None:
-            error = str(route.error)
-        elif route.reason == "TIMEOUT":
-            error = f"{route.node} answered TIMEOUT"
-        found_tokens = sum(score.matched_tokens for score in route.replicas if score.replica_id == engine.name)
         found = found_tokens // BLOCK_TOKENS
         lost_ends = [segment.first_block + segment.blocks for segment in prompt if segment in engine.lost_evictions]
-        return Lookup(end, engine.producer, cached, found, found in lost_ends, error, end - start, stalled_seconds)
+        group = f"{engine.producer} through Choose" if uses_choose else engine.producer
+        return Lookup(end, group, cached, found, found in lost_ends, error, end - start, stalled_seconds)
+
+    async def call_lookup_route(self, engine, tokens):
+        """Returns the tokens that the index finds in the engine, and the error of the call."""
+        route = await self.client.lookup_route(MODEL, tokens, timeout=LOOKUP_TIMEOUT_SECONDS)
+        if route.error is not None:
+            return 0, str(route.error)
+        if route.reason == "TIMEOUT":
+            return 0, f"{route.node} answered TIMEOUT"
+        return sum(score.matched_tokens for score in route.replicas if score.replica_id == engine.name), None
+
+    async def call_choose(self, engine, tokens):
+        """Like `call_lookup_route`. The request may use only this engine, so that the caches fill in the same way."""
+        async with self.client.choose(token_ids=tokens, model=MODEL, engines=[engine.name]) as request:
+            request.first_token()
+            return request.cached_tokens, None if request.error is None else str(request.error)
 
 
 class Watcher:

@@ -1,6 +1,12 @@
-"""Compares `prefixd replay` with published measurements of vLLM on H100s. README.md has the sources.
+"""Compares `prefixd replay` with published measurements of vLLM on H100s.
 
     compare.py PREFIXD
+
+The sources are on GitHub:
+
+- Llama 8B: inference-sim/sim-to-real-accuracy-validation at 378810d6, experiments 16, 18, 19 and 46 of iteration 29
+- Llama 70B: llm-d/llm-d-kv-cache at 7be76e1, benchmark 37-capacity, five of nine stages
+- Qwen3 32B: llm-d/llm-d at 7e1d5783, results of the guide to precise prefix cache routing, three of 16 stages
 """
 
 import itertools

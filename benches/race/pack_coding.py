@@ -1,4 +1,4 @@
-"""Packs the recordings of kv-cache-tester for the workload `coding`.
+"""Packs the recordings of kv-cache-tester, at its commit 94f6046, for the workload `coding`.
 
     pack_coding.py FOLDER_WITH_JSON_FILES coding-agents.json.gz
 

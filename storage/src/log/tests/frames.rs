@@ -56,7 +56,10 @@ fn a_state_row_that_contradicts_its_log_is_refused() {
     }
 }
 
-/// After each change of the store, opens a copy of it with the witness as it was at its last sync.
+/// An offset within each slot of the witness.
+const WITNESS_SLOT_CONTENTS: [usize; 2] = [200, 4_096 + 200];
+
+/// After each change of the store, opens copies of it with each slot of the witness as it was at its last sync.
 struct OldWitness {
     dir: std::path::PathBuf,
     synced_witness: Mutex<Vec<u8>>,
@@ -64,9 +67,11 @@ struct OldWitness {
 }
 
 impl OldWitness {
-    fn check(&self, copy: &Path) {
+    fn check(&self, copy: &Path, damaged_offset: usize) {
         fs::copy(self.dir.join(STORE_FILE_NAME), copy.join(STORE_FILE_NAME)).unwrap();
-        fs::write(copy.join(WITNESS_FILE_NAME), &*self.synced_witness.lock().unwrap()).unwrap();
+        let mut witness = self.synced_witness.lock().unwrap().clone();
+        witness[damaged_offset] ^= 1;
+        fs::write(copy.join(WITNESS_FILE_NAME), witness).unwrap();
         if let Err(error) = FileLog::open(copy, options()) {
             self.refusals.lock().unwrap().push(error.to_string());
         }
@@ -75,7 +80,9 @@ impl OldWitness {
 
 impl FaultHook for OldWitness {
     fn sync(&self, _file: LogFile) -> io::Result<()> {
-        self.check(tempfile::tempdir()?.path());
+        for damaged_offset in WITNESS_SLOT_CONTENTS {
+            self.check(tempfile::tempdir()?.path(), damaged_offset);
+        }
         Ok(())
     }
 
@@ -105,7 +112,7 @@ fn no_slot_is_reused_while_the_synced_witness_needs_it() {
 
 #[test]
 fn either_slot_of_the_witness_opens_the_log_after_a_purge() {
-    for damaged_offset in [200, 4_096 + 200] {
+    for damaged_offset in WITNESS_SLOT_CONTENTS {
         let dir = tempfile::tempdir().unwrap();
         create(dir.path());
         let log = open(dir.path());

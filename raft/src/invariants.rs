@@ -1,5 +1,5 @@
 //! The conditions whose breach would lose or reorder an acknowledged write. Release builds check them too: a breach
-//! ends the process before it reaches the disk or the index, and the other nodes go on.
+//! takes this node out of Raft before it has answered for the change, and the other nodes go on.
 //!
 //! They concern only terms and positions in the log, which no client can choose.
 

@@ -59,6 +59,24 @@ async fn refuses_to_delete_committed_entries() {
     assert_eq!(log.first_lost_commit_index(), Some(3));
 }
 
+#[tokio::test]
+async fn a_log_that_does_not_lead_to_a_received_snapshot_is_discarded() {
+    let pos = |term, index| LogPos { term, index };
+    let end = pos(3, 5);
+    for (snapshot, is_kept) in [(pos(3, 4), true), (pos(4, 4), false), (pos(4, 5), false), (pos(2, 9), false)] {
+        let (_dir, mut log, _machine) = OnDisk.build().await.unwrap();
+        let body = crate::entry_codec::encode_payload(&crate::types::Payload::Blank).unwrap();
+        let records =
+            (0..=5).map(|index| LogRecord { pos: pos(if index < 2 { 1 } else { 3 }, index), body: body.clone() });
+        log.store().append(records.collect(), Box::new(|done| done.unwrap())).unwrap();
+        log.store().save_committed(Some(pos(1, 1)));
+        log.align_with_snapshot(snapshot).await.unwrap();
+        let state = log.store().state();
+        let expected = if is_kept { (None, Some(end)) } else { (Some(snapshot), Some(snapshot)) };
+        assert_eq!((state.purged, state.last), expected, "{snapshot:?}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarts_on_the_same_data_directory_with_its_entries() {
     let dir = tempfile::tempdir().unwrap();

@@ -30,6 +30,8 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 pub(crate) enum StartRaftError {
     #[error(transparent)]
     Config(#[from] ConfigError),
+    #[error("can't align the log with the snapshot: {0}")]
+    Log(#[source] std::io::Error),
     #[error(transparent)]
     Raft(#[from] Box<RaftError<TypeConfig, ConfigError>>),
 }

@@ -99,7 +99,11 @@ impl Storage {
             disk_history: context.disk_history.clone(),
             snapshots: self.snapshots.clone(),
         };
-        context.raft.start(timing, network, self.log.current(), machine).await
+        let mut log = self.log.current();
+        if let Some(snapshot) = self.snapshot_pos() {
+            log.align_with_snapshot(snapshot).await.map_err(StartRaftError::Log)?;
+        }
+        context.raft.start(timing, network, log, machine).await
     }
 
     /// Position of the newest snapshot that the applied state has reached. A received snapshot is on disk before it is

@@ -170,8 +170,10 @@ impl NodeService {
         if context.untrusted_disk.initialized() || context.fatal_error.initialized() {
             return Err(self.raft_not_running());
         }
+        // Read before the log, so that the vote is at least as recent as both positions.
+        let applied = context.state.published.summary().applied;
         let log = self.node.storage.log.store().state();
-        let Some(committed) = log.committed.max(context.state.published.summary().applied) else { return Ok(()) };
+        let Some(committed) = log.committed.max(applied) else { return Ok(()) };
         let own = log.vote;
         // A deposed leader may still send entries that were never committed.
         let is_deposed = own.is_some_and(|own| leader.term < own.term);

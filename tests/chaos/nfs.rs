@@ -50,6 +50,7 @@ async fn snapshots_that_keep_failing_are_a_finding_until_one_succeeds() {
     assert!(text.contains("can't write a snapshot") && text.contains(NO_LOCKS), "{text}");
 
     locks.enable();
-    let written = cluster.wait_status(0, "a snapshot", |status| status.snapshot_index > 0).await;
-    assert!(!has_finding(&written, "work_failing"), "{written:?}");
+    // The status has the snapshot a moment before the task that has written it ends.
+    cluster.wait_status(0, "a snapshot", |status| status.snapshot_index > 0).await;
+    cluster.wait_status(0, "the end of the finding", |status| !has_finding(status, "work_failing")).await;
 }

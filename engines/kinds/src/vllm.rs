@@ -238,8 +238,8 @@ fn read_sockets(engine: &mut Description, page: &[u8], host: &str) -> Result<(),
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 /// The same on hosts that are tuned for many connections.
 const FIRST_TUNED_PORT: u16 = 1_024;
-/// The ports around the defaults for events and replays, which operators pick.
-const USUAL_PORTS: Range<u16> = 5_500..6_000;
+/// The default ports of the first ranks, on which another engine of the host is likely to listen.
+const DEFAULT_PORTS: Range<u16> = EVENTS_PORT..EVENTS_PORT + 16;
 
 /// What vLLM does with the endpoint that it reports for its events.
 #[derive(Debug, PartialEq)]
@@ -256,7 +256,8 @@ fn direction(endpoint: &str, first_ephemeral_port: u16) -> Direction {
     let Some(address) = endpoint.strip_prefix("tcp://") else { return Direction::Listens };
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     // Any other port was set by the operator, and whatever listens there may be another engine.
-    let is_ephemeral = port.parse().is_ok_and(|port: u16| port >= first_ephemeral_port && !USUAL_PORTS.contains(&port));
+    let is_ephemeral =
+        port.parse().is_ok_and(|port: u16| port >= first_ephemeral_port && !DEFAULT_PORTS.contains(&port));
     match host_ip(host) {
         Some(ip) if !ip.is_unspecified() && is_ephemeral => Direction::Either(ip),
         _ if address.contains('*') || address.contains("::") => Direction::Listens,
@@ -316,6 +317,8 @@ mod tests {
         }
         assert_eq!(direction("tcp://10.0.0.7:9000", FIRST_EPHEMERAL_PORT), Direction::Connects);
         assert_eq!(direction("tcp://10.0.0.7:9000", 1_024), either("10.0.0.7"));
+        assert_eq!(direction("tcp://10.0.0.7:5507", 1_024), either("10.0.0.7"));
+        assert_eq!(direction("tcp://10.0.0.7:5564", 1_024), Direction::Connects);
     }
 
     /// The events of an engine with two ranks.

@@ -385,8 +385,7 @@ func TestTheTokenIsSent(t *testing.T) {
 func TestInvalidServers(t *testing.T) {
 	for _, servers := range [][]string{nil, {"localhost"}, {""}, {"127.0.0.1:1", "[::1"}} {
 		_, err := New(Config{Servers: servers})
-		var config *ConfigError
-		if !errors.As(err, &config) {
+		if _, ok := errors.AsType[*ConfigError](err); !ok {
 			t.Errorf("%q: error %v", servers, err)
 		}
 	}
@@ -401,8 +400,7 @@ func TestEventsWaitForTheirCommit(t *testing.T) {
 	})
 	// The fake node declines every event that passes the check of the header.
 	_, err := newClient(t, Config{}, node).PublishEvent(t.Context(), &inferencecache.CacheEvent{})
-	var declined *NotAcceptedError
-	if !errors.As(err, &declined) {
+	if _, ok := errors.AsType[*NotAcceptedError](err); !ok {
 		t.Errorf("error %v", err)
 	}
 }

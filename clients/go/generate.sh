@@ -8,7 +8,7 @@ trap 'rm -rf "$tools"' EXIT
 GOBIN=$tools go install google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.12
 GOBIN=$tools go install google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2
 python3 -m venv "$tools/python"
-"$tools/python/bin/pip" install --quiet --disable-pip-version-check grpcio-tools==1.86.0
+"$tools/python/bin/pip" install --quiet --disable-pip-version-check grpcio-tools==1.86.1
 
 module=prefixd.invalid/client
 options=module=$module,Mprefixd/engine/v1/engine.proto=$module/engine

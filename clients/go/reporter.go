@@ -80,7 +80,7 @@ func (c *Client) ReportEngine(tenant, model string, replica *inferencecache.Regi
 func (r *Reporter) AddTokens(tokens []uint32, options PromptOptions) [][]byte {
 	var root *uint64
 	if options.CacheSalt != "" {
-		root = proto.Uint64(SaltHash(options.CacheSalt))
+		root = new(SaltHash(options.CacheSalt))
 	}
 	hashes := blockHashes(root, tokens, int(r.blocks.replica.GetBlockTokens()))
 	r.update(func() { r.blocks.add(hashes, BlockOptions{Adapter: options.Adapter, Tier: options.Tier}) })

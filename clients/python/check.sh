@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Checks types and style, runs the tests against the node PREFIXD_BINARY (default: target/debug/prefixd), and builds the package.
-# Needs Python 3.10 or later with venv; PYTHON names another one than python3.
+# Needs Python 3.14 or later with venv; PYTHON names another one than python3.
 set -euo pipefail
 cd "$(dirname "$0")"
 PREFIXD_BINARY=$(realpath "${PREFIXD_BINARY:-../../target/debug/prefixd}")

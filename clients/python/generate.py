@@ -1,10 +1,9 @@
 #!/usr/bin/env python3
 """Generates the code for the messages (`_proto`), and the client without asyncio from that with asyncio.
 
-Usage: generate.py [FOLDER]. Writes to FOLDER instead of src/prefixd, if it is given. Needs ruff, and Python 3.12 or earlier.
+Usage: generate.py [FOLDER]. Writes to FOLDER instead of src/prefixd, if it is given. Needs the extra `test`.
 """
 
-import os
 import re
 import subprocess
 import sys
@@ -13,8 +12,6 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 SOURCE = HERE / "src/prefixd"
-# Code of this release works with protobuf 4.25 and all later ones. That of newer releases needs a newer protobuf.
-COMPILER = "grpcio-tools==1.62.3"
 
 PROTO_FILES = ("inferencecache/v1alpha1/inferencecache.proto", "prefixd/engine/v1/engine.proto", "prefixd/gateway/v1/gateway.proto")
 
@@ -45,11 +42,7 @@ SYNC_RULES = (
 
 
 def generate_messages(folder: Path) -> None:
-    """Compiles the .proto files. The compiler is installed apart, because its package wants an old protobuf."""
-    compiler = ROOT / "target/clients/python/compiler" / f"{COMPILER}-{sys.implementation.cache_tag}"
-    if not compiler.exists():
-        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-deps"]
-        subprocess.run([*pip, f"--target={compiler}", COMPILER], check=True)
+    """Compiles the .proto files."""
     output = folder / "_proto"
     output.mkdir(exist_ok=True)
     command = [
@@ -60,7 +53,7 @@ def generate_messages(folder: Path) -> None:
         f"--python_out={output}",
         f"--pyi_out={output}",
     ]
-    subprocess.run([*command, *PROTO_FILES], check=True, env={**os.environ, "PYTHONPATH": str(compiler)})
+    subprocess.run([*command, *PROTO_FILES], check=True)
     for file in PROTO_FILES:
         for suffix in (".py", ".pyi"):
             generated = output / file.replace(".proto", f"_pb2{suffix}")

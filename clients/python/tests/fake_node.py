@@ -56,7 +56,7 @@ class FakeNode(grpc.GenericRpcHandler):
         self.released.set()
         self._server.stop(None).wait()
 
-    def service(self, details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[Any, Any] | None":
+    def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
         name = details.method.rsplit("/", 1)[1]
         if name == "StreamCacheEvents":
             return grpc.unary_stream_rpc_method_handler(

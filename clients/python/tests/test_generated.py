@@ -15,7 +15,6 @@ from prefixd._proto import inferencecache_pb2
 PACKAGE = Path(prefixd.__file__).parent
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 13), reason="the compiler needs Python 3.12 or earlier")
 def test_generated_code_is_current(tmp_path: Path) -> None:
     subprocess.run([sys.executable, Path(__file__).parents[1] / "generate.py", tmp_path], check=True)
     made = {path.relative_to(tmp_path): path.read_text() for path in tmp_path.rglob("*.py*") if path.is_file()}

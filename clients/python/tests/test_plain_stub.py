@@ -32,7 +32,7 @@ class BadNode(grpc.GenericRpcHandler):
         self._stopped.set()
         self._server.stop(None).wait()
 
-    def service(self, details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[Any, Any]":
+    def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any]:
         if details.method == "/grpc.health.v1.Health/Watch":
             return grpc.unary_stream_rpc_method_handler(self._watch)
         return grpc.unary_unary_rpc_method_handler(self._fail)

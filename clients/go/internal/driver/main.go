@@ -238,8 +238,7 @@ func (d *driver) receiveEvents(ctx context.Context, count int) (answer, error) {
 	events := [][3]string{}
 	for len(events) < count {
 		event, err := d.events.Recv()
-		var unavailable *prefixd.UnavailableError
-		if errors.As(err, &unavailable) {
+		if _, ok := errors.AsType[*prefixd.UnavailableError](err); ok {
 			continue
 		}
 		if err != nil {

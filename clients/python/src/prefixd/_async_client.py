@@ -61,7 +61,7 @@ class AsyncClient:
         self._progress = AsyncProgress(self._cluster)
         self._logged = -_REPEAT_LOG_S
 
-    async def __aenter__(self) -> "AsyncClient":
+    async def __aenter__(self) -> AsyncClient:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -117,7 +117,7 @@ class AsyncClient:
         )
         try:
             call.token_ids.extend(token_ids)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             # Prompts come from users, and it is the engine that rejects invalid token ids.
             call.ClearField("token_ids")
         request = AsyncChosenRequest(self._cluster, self._choices, self._progress, call, exclude)

@@ -65,7 +65,7 @@ class AsyncChosenRequest:
         self._ticket: Ticket | None = None
         self._in_flight: InFlightRequest | None = None
 
-    async def __aenter__(self) -> "AsyncChosenRequest":
+    async def __aenter__(self) -> AsyncChosenRequest:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -181,7 +181,7 @@ class AsyncChosenRequest:
     def _use(self, engine: Engine) -> None:
         self.engine, self.url, self.headers = engine.replica_id, engine.url, dict(engine.headers)
 
-    def _end(self, event: "pb.Progress.Event", status: int = 0) -> None:
+    def _end(self, event: pb.Progress.Event, status: int = 0) -> None:
         ticket, self._ticket = self._ticket, None
         in_flight, self._in_flight = self._in_flight, None
         if ticket is not None:
@@ -189,5 +189,5 @@ class AsyncChosenRequest:
         if in_flight is not None:
             in_flight.finish()
 
-    def _report(self, ticket: Ticket, event: "pb.Progress.Event", status: int = 0) -> None:
+    def _report(self, ticket: Ticket, event: pb.Progress.Event, status: int = 0) -> None:
         self._progress.report(ticket, pb.Progress(request_id=ticket.request_id, event=event, status=status, response_id=self.response_id))

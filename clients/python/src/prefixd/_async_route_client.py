@@ -10,7 +10,7 @@ from typing import Any
 
 from prefixd._config import Token, bearer
 from prefixd._health import Kind, NodeHealth
-from prefixd._waits import TIMEOUT_ERRORS, async_run_within
+from prefixd._waits import async_run_within
 from prefixd.errors import PrefixdError, RefusedError, UnavailableError
 from prefixd.results import EngineChoice
 
@@ -49,9 +49,9 @@ class AsyncRouteClient:
         self._timeout = timeout
         self._health = NodeHealth(Kind.READ, range(len(self._urls)), 0)
         self._http = httpx.AsyncClient(verify=tls or True, trust_env=False)
-        self._failures = (httpx.HTTPError, ValueError, LookupError, *TIMEOUT_ERRORS)
+        self._failures = (httpx.HTTPError, ValueError, LookupError, TimeoutError)
 
-    async def __aenter__(self) -> "AsyncRouteClient":
+    async def __aenter__(self) -> AsyncRouteClient:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:

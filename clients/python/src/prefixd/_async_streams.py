@@ -6,7 +6,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator
 from types import TracebackType
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import grpc
 
@@ -19,10 +19,8 @@ from prefixd.results import CacheEvent, Metric, Position
 
 _LOG = logging.getLogger("prefixd")
 
-Item = TypeVar("Item")
 
-
-class AsyncSubscription(ABC, Generic[Item]):
+class AsyncSubscription[Item](ABC):
     """Stream that continues on another node if the connection breaks. Iterate over it.
 
     `async with` waits until a node has accepted the stream, so that nothing is missed that happens afterwards, and closes it at the end.
@@ -34,7 +32,7 @@ class AsyncSubscription(ABC, Generic[Item]):
         self._openings = 0
         self._is_closed = False
 
-    async def __aenter__(self) -> "AsyncSubscription[Item]":
+    async def __aenter__(self) -> AsyncSubscription[Item]:
         self._stream = await self._open()
         return self
 

@@ -4,13 +4,10 @@ import functools
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
-from typing import Any, Generic, ParamSpec, TypeVar
-
-Arguments = ParamSpec("Arguments")
-Context = TypeVar("Context", bound=AbstractAsyncContextManager[Any])
+from typing import Any
 
 
-class AwaitableContext(Generic[Context]):
+class AwaitableContext[Context: AbstractAsyncContextManager[Any]]:
     """A call that hasn't begun."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, Context]) -> None:
@@ -27,7 +24,9 @@ class AwaitableContext(Generic[Context]):
         await self._context.__aexit__(kind, error, trace)
 
 
-def awaitable_context(function: Callable[Arguments, Coroutine[Any, Any, Context]]) -> Callable[Arguments, AwaitableContext[Context]]:
+def awaitable_context[**Arguments, Context: AbstractAsyncContextManager[Any]](
+    function: Callable[Arguments, Coroutine[Any, Any, Context]],
+) -> Callable[Arguments, AwaitableContext[Context]]:
     """Decorates a coroutine function. `generate.py` removes the decorator."""
 
     @functools.wraps(function)

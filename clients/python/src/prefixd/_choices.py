@@ -212,7 +212,7 @@ def _parse(body: bytes) -> dict[str, Any]:
     """Returns the fields of a body; none if it is invalid."""
     try:
         fields = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return fields if isinstance(fields, dict) else {}
 

@@ -60,7 +60,7 @@ class Client:
         self._progress = Progress(self._cluster)
         self._logged = -_REPEAT_LOG_S
 
-    def __enter__(self) -> "Client":
+    def __enter__(self) -> Client:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -115,7 +115,7 @@ class Client:
         )
         try:
             call.token_ids.extend(token_ids)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             # Prompts come from users, and it is the engine that rejects invalid token ids.
             call.ClearField("token_ids")
         request = ChosenRequest(self._cluster, self._choices, self._progress, call, exclude)

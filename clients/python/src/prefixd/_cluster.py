@@ -9,7 +9,7 @@ import time
 import weakref
 from collections.abc import Callable, Collection, Iterable
 from types import ModuleType
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import grpc
 import grpc.aio
@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 
 from prefixd._config import CHANNEL_OPTIONS, Config
 from prefixd._health import Kind
-from prefixd._messages import Method, Response, stale_ms
+from prefixd._messages import Method, stale_ms
 from prefixd._nodes import Target
 
 _RECONNECT_S = 5.0
@@ -38,7 +38,7 @@ class _Connection:
         self._channel: Any = None
         self._calls: dict[str, Any] = {}
 
-    def _stub(self, method: Method[Response]) -> Any:
+    def _stub[Response: Message](self, method: Method[Response]) -> Any:
         with self._lock:
             if method.path not in self._calls:
                 if self._channel is None:
@@ -88,7 +88,7 @@ class Node(_Connection):
             with _untraced():
                 self._probe = check.future(b"", timeout=_RECONNECT_S, wait_for_ready=True)
 
-    def start(
+    def start[Response: Message](
         self, method: Method[Response], request: Message, timeout: float, on_outcome: Callable[[Any], None], *, is_repeat: bool = False
     ) -> Any:
         """Starts a call. Passes it to `on_outcome` when it has ended, or when the node has accepted its stream."""
@@ -118,7 +118,7 @@ class AsyncNode(_Connection):
 
     _grpc = grpc.aio
 
-    def start(self, method: Method[Response], request: Message, timeout: float, *, is_repeat: bool = False) -> Any:
+    def start[Response: Message](self, method: Method[Response], request: Message, timeout: float, *, is_repeat: bool = False) -> Any:
         """Starts a call. The timeout doesn't apply to streams."""
         stub = self._stub(method)
         metadata = self._config.metadata(method.kind, is_dry_run=is_repeat and method.repeats_are_dry_runs)
@@ -133,10 +133,7 @@ class AsyncNode(_Connection):
             await self._channel.close()
 
 
-Connection = TypeVar("Connection", bound=_Connection)
-
-
-class _Connections(Generic[Connection]):
+class _Connections[Connection: _Connection]:
     """Connections to the current nodes, and to removed nodes that a call or a stream still uses. It is thread-safe."""
 
     def __init__(self, kind: type[Connection], config: Config) -> None:
@@ -184,19 +181,21 @@ class Cluster:
         self.config = config
         self._connections = _Connections(Node, config)
 
-    def call(self, method: Method[Response], request: Message, timeout: float | None = None) -> tuple[Response, dict[str, str], str]:
+    def call[Response: Message](
+        self, method: Method[Response], request: Message, timeout: float | None = None
+    ) -> tuple[Response, dict[str, str], str]:
         """Returns the best answer of the nodes, its headers and the address of its node."""
         call, headers, target = self._best_call(method, request, timeout)
         return call.result(), headers, str(target)
 
-    def call_any_node(
+    def call_any_node[Response: Message](
         self, method: Method[Response], request: Message, timeout: float, preferred: Target | None
     ) -> tuple[Response, Target]:
         """Returns the best answer of the nodes, and its node for `start_call`."""
         call, _, target = self._best_call(method, request, timeout, preferred)
         return call.result(), target
 
-    def start_call(self, target: Target, method: Method[Response], request: Message, timeout: float) -> Any:
+    def start_call[Response: Message](self, target: Target, method: Method[Response], request: Message, timeout: float) -> Any:
         """Starts one attempt on one node. The call is cancelled if the caller drops it."""
         node = self._connections.hold(target)
         try:
@@ -206,20 +205,19 @@ class Cluster:
         finally:
             self._connections.release([node])
 
-    def open_stream(self, method: Method[Response], request: Message, timeout: float | None = None) -> "Stream[Response]":
+    def open_stream[Response: Message](self, method: Method[Response], request: Message, timeout: float | None = None) -> Stream[Response]:
         """Opens a stream on the best node that accepts it."""
         call, _, target = self._best_call(method, request, timeout)
         return Stream(call, str(target))
 
-    def _best_call(
+    def _best_call[Response: Message](
         self, method: Method[Response], request: Message, timeout: float | None, preferred: Target | None = None
     ) -> tuple[Any, dict[str, str], Target]:
         """Makes the attempts of a call. Returns the gRPC call with the best answer, and cancels the others."""
         self._close_unused()
         attempts = self.config.attempts(method.kind, timeout, preferred)
         held: dict[Target, Node] = {}
-        # Before Python 3.13, `SimpleQueue.get` waits for ever if its thread is delayed beyond the timeout.
-        outcomes: queue.Queue[Any] = queue.Queue()
+        outcomes: queue.SimpleQueue[Any] = queue.SimpleQueue()
         # The node of each call that wasn't cancelled.
         calls: dict[Any, Target] = {}
         best = None
@@ -276,19 +274,21 @@ class AsyncCluster:
         self.config = config
         self._connections = _Connections(AsyncNode, config)
 
-    async def call(self, method: Method[Response], request: Message, timeout: float | None = None) -> tuple[Response, dict[str, str], str]:
+    async def call[Response: Message](
+        self, method: Method[Response], request: Message, timeout: float | None = None
+    ) -> tuple[Response, dict[str, str], str]:
         """Returns the best answer of the nodes, its headers and the address of its node."""
         call, headers, target = await self._best_call(method, request, timeout)
         return await call, headers, str(target)
 
-    async def call_any_node(
+    async def call_any_node[Response: Message](
         self, method: Method[Response], request: Message, timeout: float, preferred: Target | None
     ) -> tuple[Response, Target]:
         """Returns the best answer of the nodes, and its node for `start_call`."""
         call, _, target = await self._best_call(method, request, timeout, preferred)
         return await call, target
 
-    def start_call(self, target: Target, method: Method[Response], request: Message, timeout: float) -> Any:
+    def start_call[Response: Message](self, target: Target, method: Method[Response], request: Message, timeout: float) -> Any:
         """Starts one attempt on one node. The call is cancelled if the caller drops it."""
         node = self._connections.hold(target)
         try:
@@ -298,12 +298,14 @@ class AsyncCluster:
         finally:
             self._connections.release([node])
 
-    async def open_stream(self, method: Method[Response], request: Message, timeout: float | None = None) -> "AsyncStream[Response]":
+    async def open_stream[Response: Message](
+        self, method: Method[Response], request: Message, timeout: float | None = None
+    ) -> AsyncStream[Response]:
         """Opens a stream on the best node that accepts it."""
         call, _, target = await self._best_call(method, request, timeout)
         return AsyncStream(call, str(target))
 
-    async def _best_call(
+    async def _best_call[Response: Message](
         self, method: Method[Response], request: Message, timeout: float | None, preferred: Target | None = None
     ) -> tuple[Any, dict[str, str], Target]:
         """Makes the attempts of a call. Returns the gRPC call with the best answer, and cancels the others."""
@@ -362,7 +364,7 @@ class AsyncCluster:
             await node.close()
 
 
-class Stream(Generic[Response]):
+class Stream[Response: Message]:
     """Open stream of messages, without asyncio."""
 
     def __init__(self, call: Any, node: str) -> None:
@@ -385,7 +387,7 @@ class Stream(Generic[Response]):
         self._call.cancel()
 
 
-class AsyncStream(Generic[Response]):
+class AsyncStream[Response: Message]:
     """Open stream of messages, for asyncio."""
 
     def __init__(self, call: Any, node: str) -> None:

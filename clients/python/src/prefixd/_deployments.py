@@ -5,13 +5,10 @@ import socket
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 from urllib.parse import urlsplit
 
 from prefixd._async_client import AsyncClient
 from prefixd._waits import start_thread
-
-Value = TypeVar("Value")
 
 _REFRESH_S = 10.0
 _FIRST_WAIT_S = 0.5
@@ -19,13 +16,13 @@ _MAX_KEYS = 4096
 
 
 @dataclass(slots=True)
-class _Entry(Generic[Value]):
+class _Entry[Value]:
     values: list[Value]
     started_at: float
     load: asyncio.Task[None]
 
 
-class _Cache(Generic[Value]):
+class _Cache[Value]:
     """Lists that are refreshed in the background. Only the first use of a key waits, and only briefly."""
 
     def __init__(self, load: Callable[[str], Awaitable[list[Value]]]) -> None:
@@ -108,6 +105,6 @@ async def _resolve(name: str) -> list[str]:
     host, _, port = name.rpartition(":")
     try:
         records = await asyncio.wrap_future(start_thread(lambda: socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)))
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []
     return [_join(str(address[0]), port) for *_, address in records]

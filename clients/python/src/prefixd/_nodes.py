@@ -99,7 +99,7 @@ def _resolve(server: str) -> list[str]:
     host, _, port = server.rpartition(":")
     try:
         records = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []
     addresses = []
     for family, _, _, _, (ip, *_) in records:

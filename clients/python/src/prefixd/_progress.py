@@ -162,7 +162,7 @@ class AsyncProgress(_Progress):
 
     def _start_sender(self) -> None:
         # The task must not inherit the trace of the request that starts it.
-        self._sender = contextvars.Context().run(asyncio.create_task, self._run())
+        self._sender = asyncio.create_task(self._run(), context=contextvars.Context())
 
     def _wake_sender(self, *, is_urgent: bool) -> None:
         if is_urgent:

@@ -19,7 +19,7 @@ def hash_blocks(token_ids: Sequence[int]) -> bytes:
     words = array("I")
     try:
         words.fromlist(token_ids if isinstance(token_ids, list) else list(token_ids))
-    except (OverflowError, TypeError):
+    except OverflowError, TypeError:
         # Prompts come from users, and it is the engine that rejects invalid token ids.
         return b""
     del words[len(words) // BLOCK_TOKENS * BLOCK_TOKENS :]

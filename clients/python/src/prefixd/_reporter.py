@@ -159,7 +159,7 @@ class _Reporter:
             self._condition.notify_all()
             return response.result != engine_pb.ReportResponse.REPLACED
 
-    def _call(self, method: _messages.Method[_messages.Response], request: Message) -> _messages.Response | None:
+    def _call[Response: Message](self, method: _messages.Method[Response], request: Message) -> Response | None:
         """Repeats a call until it is answered. Returns None if the reporter is closed before."""
         while True:
             try:
@@ -197,7 +197,7 @@ class EngineReporter(_Reporter):
     It has a thread, which repeats reports until the cluster accepts them. When the engine stops, close it, or use it in a `with` statement.
     """
 
-    def __enter__(self) -> "EngineReporter":
+    def __enter__(self) -> EngineReporter:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -219,7 +219,7 @@ class AsyncEngineReporter(_Reporter):
     close it, or use it in an `async with` statement.
     """
 
-    async def __aenter__(self) -> "AsyncEngineReporter":
+    async def __aenter__(self) -> AsyncEngineReporter:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:

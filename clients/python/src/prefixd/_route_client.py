@@ -10,7 +10,7 @@ from typing import Any
 
 from prefixd._config import Token, bearer
 from prefixd._health import Kind, NodeHealth
-from prefixd._waits import TIMEOUT_ERRORS, run_within
+from prefixd._waits import run_within
 from prefixd.errors import PrefixdError, RefusedError, UnavailableError
 from prefixd.results import EngineChoice
 
@@ -49,9 +49,9 @@ class RouteClient:
         self._timeout = timeout
         self._health = NodeHealth(Kind.READ, range(len(self._urls)), 0)
         self._http = httpx.Client(verify=tls or True, trust_env=False)
-        self._failures = (httpx.HTTPError, ValueError, LookupError, *TIMEOUT_ERRORS)
+        self._failures = (httpx.HTTPError, ValueError, LookupError, TimeoutError)
 
-    def __enter__(self) -> "RouteClient":
+    def __enter__(self) -> RouteClient:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:

@@ -5,7 +5,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from types import TracebackType
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import grpc
 
@@ -18,10 +18,8 @@ from prefixd.results import CacheEvent, Metric, Position
 
 _LOG = logging.getLogger("prefixd")
 
-Item = TypeVar("Item")
 
-
-class Subscription(ABC, Generic[Item]):
+class Subscription[Item](ABC):
     """Stream that continues on another node if the connection breaks. Iterate over it.
 
     `with` waits until a node has accepted the stream, so that nothing is missed that happens afterwards, and closes it at the end.
@@ -33,7 +31,7 @@ class Subscription(ABC, Generic[Item]):
         self._openings = 0
         self._is_closed = False
 
-    def __enter__(self) -> "Subscription[Item]":
+    def __enter__(self) -> Subscription[Item]:
         self._stream = self._open()
         return self
 

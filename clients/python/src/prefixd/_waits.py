@@ -5,15 +5,9 @@ import contextvars
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent import futures
-from typing import TypeVar
-
-Result = TypeVar("Result")
-
-TIMEOUT_ERRORS = (asyncio.TimeoutError, futures.TimeoutError)
-"""Errors of an exceeded limit. They differ before Python 3.11."""
 
 
-def start_thread(work: Callable[[], Result]) -> futures.Future[Result]:
+def start_thread[Result](work: Callable[[], Result]) -> futures.Future[Result]:
     """Starts blocking work in a thread of its own. In a pool, it could wait behind other work."""
     future: futures.Future[Result] = futures.Future()
     future.set_running_or_notify_cancel()
@@ -28,11 +22,11 @@ def start_thread(work: Callable[[], Result]) -> futures.Future[Result]:
     return future
 
 
-def run_within(limit_s: float, work: Callable[[], Result]) -> Result:
+def run_within[Result](limit_s: float, work: Callable[[], Result]) -> Result:
     """Returns the result of blocking work. After the limit, raises an error and lets the work end in the background."""
     return start_thread(work).result(limit_s)
 
 
-async def async_run_within(limit_s: float, work: Callable[[], Awaitable[Result]]) -> Result:
+async def async_run_within[Result](limit_s: float, work: Callable[[], Awaitable[Result]]) -> Result:
     """Returns the result of asynchronous work. After the limit, raises an error and cancels the work."""
     return await asyncio.wait_for(work(), limit_s)

@@ -54,7 +54,7 @@ Deployment = dict[str, Any]
 class _Call:
     """A request in flight. It ends at the latest with the task that sends it, or for a stream after `_MAX_UNOBSERVED_S`."""
 
-    def __init__(self, calls: dict[str, "_Call"], call_id: str, request: AsyncChosenRequest, is_stream: bool) -> None:
+    def __init__(self, calls: dict[str, _Call], call_id: str, request: AsyncChosenRequest, is_stream: bool) -> None:
         self.request = request
         self._calls = calls
         self._call_id = call_id

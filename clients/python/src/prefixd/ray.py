@@ -92,7 +92,7 @@ class PrefixdRequestRouter(RequestRouter):  # type: ignore[misc]
             request.complete()
             self._end(internal_request_id)
 
-    def _on_assigned(self, request_id: str, request: AsyncChosenRequest, replica: "asyncio.Future[RunningReplica]") -> None:
+    def _on_assigned(self, request_id: str, request: AsyncChosenRequest, replica: asyncio.Future[RunningReplica]) -> None:
         """Cancels a choice if the caller has given up, or if Ray has taken another replica."""
         is_used = not replica.cancelled() and replica.exception() is None and replica.result().replica_id.unique_id == request.engine
         if not is_used and request_id in self._requests and self._requests[request_id][0] is request:
@@ -116,6 +116,6 @@ def _encode(fields: dict[str, Any]) -> tuple[str, str]:
         path = "/v1/responses" if "input" in fields else "/v1/completions"
     try:
         return json.dumps(fields, skipkeys=True, default=lambda _: None), path
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         # An exception would make Ray keep the request for ever.
         return "{}", path

@@ -3,7 +3,8 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -19,7 +20,7 @@ class RegisterRequest(_message.Message):
     replica: _inferencecache_pb2.RegisteredReplica
     new_cache: bool
     registration_id: int
-    def __init__(self, tenant_id: _Optional[str] = ..., model_id: _Optional[str] = ..., replica: _Optional[_Union[_inferencecache_pb2.RegisteredReplica, _Mapping[str, object]]] = ..., new_cache: bool = ..., registration_id: _Optional[int] = ...) -> None: ...
+    def __init__(self, tenant_id: _Optional[str] = ..., model_id: _Optional[str] = ..., replica: _Optional[_Union[_inferencecache_pb2.RegisteredReplica, _Mapping[str, object]]] = ..., new_cache: _Optional[bool] = ..., registration_id: _Optional[int] = ...) -> None: ...
 
 class RegisterResponse(_message.Message):
     __slots__ = ("epoch", "period", "conflict")
@@ -47,7 +48,7 @@ class ReportRequest(_message.Message):
     update: _inferencecache_pb2.CacheStateUpdate
     leaving: bool
     period: int
-    def __init__(self, epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., cleared: bool = ..., removed: _Optional[_Iterable[_Union[RemovedPrefixes, _Mapping[str, object]]]] = ..., update: _Optional[_Union[_inferencecache_pb2.CacheStateUpdate, _Mapping[str, object]]] = ..., leaving: bool = ..., period: _Optional[int] = ...) -> None: ...
+    def __init__(self, epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., cleared: _Optional[bool] = ..., removed: _Optional[_Iterable[_Union[RemovedPrefixes, _Mapping[str, object]]]] = ..., update: _Optional[_Union[_inferencecache_pb2.CacheStateUpdate, _Mapping[str, object]]] = ..., leaving: _Optional[bool] = ..., period: _Optional[int] = ...) -> None: ...
 
 class RemovedPrefixes(_message.Message):
     __slots__ = ("adapter_id", "prefix_hashes")
@@ -109,7 +110,7 @@ class HeartbeatRequest(_message.Message):
     counters: CacheCounters
     ignores_resume_points: bool
     other_model_names: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, tenant_id: _Optional[str] = ..., model_id: _Optional[str] = ..., replica_id: _Optional[str] = ..., epoch: _Optional[int] = ..., stats: _Optional[_Union[_inferencecache_pb2.ReplicaStats, _Mapping[str, object]]] = ..., report_delay_ms: _Optional[int] = ..., cache_incomplete: bool = ..., needs_lookups: bool = ..., stored_blocks: _Optional[int] = ..., unplaced_blocks: _Optional[int] = ..., ranks: _Optional[int] = ..., first_rank: _Optional[int] = ..., counters: _Optional[_Union[CacheCounters, _Mapping[str, object]]] = ..., ignores_resume_points: bool = ..., other_model_names: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, tenant_id: _Optional[str] = ..., model_id: _Optional[str] = ..., replica_id: _Optional[str] = ..., epoch: _Optional[int] = ..., stats: _Optional[_Union[_inferencecache_pb2.ReplicaStats, _Mapping[str, object]]] = ..., report_delay_ms: _Optional[int] = ..., cache_incomplete: _Optional[bool] = ..., needs_lookups: _Optional[bool] = ..., stored_blocks: _Optional[int] = ..., unplaced_blocks: _Optional[int] = ..., ranks: _Optional[int] = ..., first_rank: _Optional[int] = ..., counters: _Optional[_Union[CacheCounters, _Mapping[str, object]]] = ..., ignores_resume_points: _Optional[bool] = ..., other_model_names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class CacheCounters(_message.Message):
     __slots__ = ("queried_tokens", "found_tokens", "unreported_tokens", "age_ms", "producer_age_ms")
@@ -131,7 +132,7 @@ class HeartbeatResponse(_message.Message):
     PERIOD_FIELD_NUMBER: _ClassVar[int]
     needs_report: bool
     period: int
-    def __init__(self, needs_report: bool = ..., period: _Optional[int] = ...) -> None: ...
+    def __init__(self, needs_report: _Optional[bool] = ..., period: _Optional[int] = ...) -> None: ...
 
 class FindAncestorsRequest(_message.Message):
     __slots__ = ("tenant_id", "model_id", "replica_id", "orphans")
@@ -165,4 +166,4 @@ class Ancestors(_message.Message):
     AMBIGUOUS_FIELD_NUMBER: _ClassVar[int]
     prefix_hashes: _containers.RepeatedScalarFieldContainer[int]
     ambiguous: bool
-    def __init__(self, prefix_hashes: _Optional[_Iterable[int]] = ..., ambiguous: bool = ...) -> None: ...
+    def __init__(self, prefix_hashes: _Optional[_Iterable[int]] = ..., ambiguous: _Optional[bool] = ...) -> None: ...

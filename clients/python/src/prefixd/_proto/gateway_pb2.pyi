@@ -2,7 +2,8 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -50,7 +51,7 @@ class ChooseResponse(_message.Message):
     engines_version: int
     engines: _containers.RepeatedCompositeFieldContainer[Engine]
     prefer_this_node: bool
-    def __init__(self, engine: _Optional[_Union[Engine, _Mapping[str, object]]] = ..., reason: _Optional[str] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., is_exact: bool = ..., engines_version: _Optional[int] = ..., engines: _Optional[_Iterable[_Union[Engine, _Mapping[str, object]]]] = ..., prefer_this_node: bool = ...) -> None: ...
+    def __init__(self, engine: _Optional[_Union[Engine, _Mapping[str, object]]] = ..., reason: _Optional[str] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., is_exact: _Optional[bool] = ..., engines_version: _Optional[int] = ..., engines: _Optional[_Iterable[_Union[Engine, _Mapping[str, object]]]] = ..., prefer_this_node: _Optional[bool] = ...) -> None: ...
 
 class Engine(_message.Message):
     __slots__ = ("replica_id", "url", "headers")

@@ -2,7 +2,8 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -90,7 +91,7 @@ class LookupRouteRequest(_message.Message):
     cache_salt: str
     media: _containers.RepeatedCompositeFieldContainer[Media]
     count_gpu_tokens: bool
-    def __init__(self, model_id: _Optional[str] = ..., tenant_id: _Optional[str] = ..., prefix_hash: _Optional[bytes] = ..., prefix_token_count: _Optional[int] = ..., hash_scheme: _Optional[str] = ..., slo: _Optional[_Union[SLO, _Mapping[str, object]]] = ..., block_hashes: _Optional[_Iterable[bytes]] = ..., block_token_counts: _Optional[_Iterable[int]] = ..., token_ids: _Optional[_Iterable[int]] = ..., prompt_text: _Optional[str] = ..., adapter_id: _Optional[str] = ..., max_replicas: _Optional[int] = ..., cache_salt: _Optional[str] = ..., media: _Optional[_Iterable[_Union[Media, _Mapping[str, object]]]] = ..., count_gpu_tokens: bool = ...) -> None: ...
+    def __init__(self, model_id: _Optional[str] = ..., tenant_id: _Optional[str] = ..., prefix_hash: _Optional[bytes] = ..., prefix_token_count: _Optional[int] = ..., hash_scheme: _Optional[str] = ..., slo: _Optional[_Union[SLO, _Mapping[str, object]]] = ..., block_hashes: _Optional[_Iterable[bytes]] = ..., block_token_counts: _Optional[_Iterable[int]] = ..., token_ids: _Optional[_Iterable[int]] = ..., prompt_text: _Optional[str] = ..., adapter_id: _Optional[str] = ..., max_replicas: _Optional[int] = ..., cache_salt: _Optional[str] = ..., media: _Optional[_Iterable[_Union[Media, _Mapping[str, object]]]] = ..., count_gpu_tokens: _Optional[bool] = ...) -> None: ...
 
 class Media(_message.Message):
     __slots__ = ("id", "offset", "length")
@@ -367,7 +368,7 @@ class CacheEvent(_message.Message):
     listing_started: bool
     listing_finished: bool
     cluster_id: str
-    def __init__(self, type: _Optional[_Union[CacheEvent.Type, str]] = ..., replica_id: _Optional[str] = ..., model_id: _Optional[str] = ..., tenant_id: _Optional[str] = ..., prefix_hash: _Optional[bytes] = ..., timestamp_us: _Optional[int] = ..., adapter_id: _Optional[str] = ..., log_index: _Optional[int] = ..., log_position: _Optional[int] = ..., hash_scheme: _Optional[str] = ..., missed_events: bool = ..., listing_started: bool = ..., listing_finished: bool = ..., cluster_id: _Optional[str] = ...) -> None: ...
+    def __init__(self, type: _Optional[_Union[CacheEvent.Type, str]] = ..., replica_id: _Optional[str] = ..., model_id: _Optional[str] = ..., tenant_id: _Optional[str] = ..., prefix_hash: _Optional[bytes] = ..., timestamp_us: _Optional[int] = ..., adapter_id: _Optional[str] = ..., log_index: _Optional[int] = ..., log_position: _Optional[int] = ..., hash_scheme: _Optional[str] = ..., missed_events: _Optional[bool] = ..., listing_started: _Optional[bool] = ..., listing_finished: _Optional[bool] = ..., cluster_id: _Optional[str] = ...) -> None: ...
 
 class StreamEventsRequest(_message.Message):
     __slots__ = ("model_id", "tenant_id", "types", "after_log_index", "after_log_position", "after_cluster_id", "send_initial_entries")
@@ -385,7 +386,7 @@ class StreamEventsRequest(_message.Message):
     after_log_position: int
     after_cluster_id: str
     send_initial_entries: bool
-    def __init__(self, model_id: _Optional[str] = ..., tenant_id: _Optional[str] = ..., types: _Optional[_Iterable[_Union[CacheEvent.Type, str]]] = ..., after_log_index: _Optional[int] = ..., after_log_position: _Optional[int] = ..., after_cluster_id: _Optional[str] = ..., send_initial_entries: bool = ...) -> None: ...
+    def __init__(self, model_id: _Optional[str] = ..., tenant_id: _Optional[str] = ..., types: _Optional[_Iterable[_Union[CacheEvent.Type, str]]] = ..., after_log_index: _Optional[int] = ..., after_log_position: _Optional[int] = ..., after_cluster_id: _Optional[str] = ..., send_initial_entries: _Optional[bool] = ...) -> None: ...
 
 class StreamMetricsRequest(_message.Message):
     __slots__ = ("names", "interval_ms")
@@ -424,4 +425,4 @@ class Ack(_message.Message):
     accepted: bool
     reason_code: str
     warning: str
-    def __init__(self, accepted: bool = ..., reason_code: _Optional[str] = ..., warning: _Optional[str] = ...) -> None: ...
+    def __init__(self, accepted: _Optional[bool] = ..., reason_code: _Optional[str] = ..., warning: _Optional[str] = ...) -> None: ...

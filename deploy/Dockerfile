@@ -1,7 +1,7 @@
 # syntax=docker/dockerfile:1
 # Image of one node: the prefixd binary, its licence and the C library. No shell, no package manager, no root.
 #   docker build -f deploy/Dockerfile -t prefixd:0.1.0 .
-ARG RUST_IMAGE=docker.io/library/rust:1.95.0-slim-bookworm
+ARG RUST_IMAGE=docker.io/library/rust:1.100.1-slim-bookworm
 ARG BASE_IMAGE=gcr.io/distroless/cc-debian12:nonroot
 
 FROM ${RUST_IMAGE} AS build

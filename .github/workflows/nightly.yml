@@ -52,5 +52,11 @@ jobs:
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: Swatinem/rust-cache@v2
         with: { shared-key: ci, save-if: false }
+      - uses: actions/setup-python@v6
+        with: { python-version-file: .python-version }
+      - uses: actions/setup-go@v6
+        with: { go-version-file: clients/go/go.mod, cache: false }
+      - uses: actions/setup-node@v6
+        with: { node-version: 26 }
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/nightly ${{ matrix.part }}

@@ -24,7 +24,7 @@ class Clock(selectors.EpollSelector):
     def __init__(self, folder: Path) -> None:
         super().__init__()
         library, memory = folder / "lockstep.so", folder / "clock"
-        subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", library, Path(__file__).with_suffix(".c")], check=True)
+        subprocess.run(["cc", "-std=gnu23", "-O2", "-shared", "-fPIC", "-o", library, Path(__file__).with_suffix(".c")], check=True)
         memory.touch()
         self.environment = {"LD_PRELOAD": str(library), "LOCKSTEP": str(memory)}
         self.now_ns = time.monotonic_ns()

@@ -221,7 +221,7 @@ impl LookupSamples {
 
     /// Claims the next sample. Returns false if none is due.
     pub(crate) fn try_claim(&self) -> bool {
-        self.open_samples.fetch_update(Relaxed, Relaxed, |open| open.checked_sub(1)).is_ok()
+        self.open_samples.try_update(Relaxed, Relaxed, |open| open.checked_sub(1)).is_ok()
     }
 
     /// Queues a sample, without a lock. The sample is dropped if the queue is full.

@@ -114,7 +114,7 @@ struct InboxFull;
 impl Inbox {
     fn try_push(&self, lookup: Lookup, max_bytes: usize) -> Result<(), InboxFull> {
         let reserve = |queued: usize| Some(queued + lookup.bytes()).filter(|sum| *sum <= max_bytes);
-        self.queued_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, reserve).map_err(|_| InboxFull)?;
+        self.queued_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, reserve).map_err(|_| InboxFull)?;
         // This fails only if the tenant's last subscription has expired.
         _ = self.sender.send(lookup);
         Ok(())

@@ -70,8 +70,8 @@ pub(super) async fn run(Args(args): Args) -> Result<ExitCode> {
     let settings = &config.settings;
     let endpoint = settings.otlp_endpoint.as_deref();
     let telemetry = Telemetry::start(settings.log_format, &settings.log_level, endpoint, &config.node_name)?;
-    if let Err(error) = heap::disable_huge_pages() {
-        tracing::debug!(%error, "can't disable transparent huge pages for the heap");
+    if let Err(error) = heap::allow_huge_pages_outside() {
+        tracing::debug!(%error, "can't allow transparent huge pages for the index");
     }
     if let Some(finding) = router.missing_frontend() {
         tracing::warn!("{finding}");

@@ -231,10 +231,6 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     for engine in engines.iter().filter(|engine| engine.address.is_empty()) {
         tracing::warn!(replica = engine.replica_id, "{}. {}", doctor::NO_ADDRESS, doctor::NAME_THE_ADDRESS);
     }
-    // With huge pages, the allocator would keep 2 MiB for each small block that is still in use.
-    if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
-        tracing::debug!(%error, "can't disable transparent huge pages");
-    }
     let bind = |address| TcpListener::bind(address).with_context(|| format!("--http {address}"));
     let http = args.http.map(bind).transpose().map_err(usage)?;
     prefixd_sidecar::run(engines, cluster, http, Box::pin(stop_signal()?)).await;

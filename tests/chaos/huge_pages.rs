@@ -63,6 +63,19 @@ async fn the_heap_of_a_node_uses_no_huge_pages() {
     assert!(!heap_flags.contains(" hg"), "the heap may use huge pages: {heap_flags}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_may_use_huge_pages_unless_the_allocators_variable_forbids_it() {
+    for (variable, is_enabled) in [(None, 1), (Some(("MIMALLOC_ALLOW_THP".into(), "0".into())), 0)] {
+        let mut cluster = Cluster::new(1, &[]);
+        cluster.nodes[0].env.extend(variable);
+        cluster.start().await;
+        let process_id = cluster.nodes[0].process_id().unwrap();
+        let status = std::fs::read_to_string(format!("/proc/{process_id}/status")).unwrap();
+        assert!(status.contains(&format!("THP_enabled:\t{is_enabled}")), "{status}");
+    }
+}
+
+/// With huge pages, the allocator would keep 2 MiB for each small block that is still in use.
 #[tokio::test]
 async fn a_sidecar_uses_no_huge_pages() {
     let engine = TcpListener::bind("127.0.0.1:0").await.unwrap();

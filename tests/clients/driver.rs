@@ -63,8 +63,7 @@ impl Language {
 
 /// Cargo builds the examples of a package with its tests.
 fn rust_driver() -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    test.ancestors().nth(2).unwrap().join("examples/driver")
+    Path::new(env!("CARGO_BIN_EXE_prefixd")).with_file_name("examples/driver")
 }
 
 fn build_go_driver(root: &Path) -> PathBuf {

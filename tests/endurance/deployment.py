@@ -121,7 +121,7 @@ class Cluster:
         self.tokens = {"lookup": secrets.token_hex(32), "report": secrets.token_hex(32)}
 
     async def start(self, tenants):
-        await run("cc", "-shared", "-fPIC", "-O2", "-U_FORTIFY_SOURCE", "-o", "shim.so", str(SHIM_SOURCE), "-ldl", "-lpthread")
+        await run("cc", "-std=gnu23", "-shared", "-fPIC", "-O2", "-U_FORTIFY_SOURCE", "-o", "shim.so", str(SHIM_SOURCE), "-ldl", "-lpthread")
         # `ip netns` keeps its files in /run.
         await run("mount", "--types=tmpfs", "none", "/run")
         await ip("link set lo up")

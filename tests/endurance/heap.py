@@ -1,4 +1,4 @@
-"""Counts the bytes that a running process has allocated, by reading the page headers of mimalloc 3.
+"""Counts the bytes that a running process has allocated, by reading the page headers of mimalloc 3.7.
 
 Resident memory can't show a small leak, because the freed memory that mimalloc retains varies by tens of MiB.
 """
@@ -13,8 +13,12 @@ import subprocess
 TABLE_SPAN_BYTES = 512 << 20
 TABLE = struct.Struct("8192Q")
 POINTER = struct.Struct("Q")
-# The fields `used`, `xthread_free` and `block_size` of `mi_page_t`.
-PAGE_HEADER = struct.Struct("16x H 14x Q Q")
+# The offset of `sealed_once.page_map` in `mi_process_t`.
+PAGE_MAP_OFFSET = 64
+# The offset of `submaps` in `mi_page_map_t`.
+TABLES_OFFSET = 88
+# The fields `block_size`, the used blocks in `xused`, and `xthread_free` of `mi_page_t`.
+PAGE_HEADER = struct.Struct("32x Q H 22x Q")
 OWNED_FLAG = 1
 
 
@@ -26,7 +30,7 @@ def allocated_bytes(pid):
     allocated = collections.Counter()
     with open(f"/proc/{pid}/mem", "rb", buffering=0) as memory:
         for header in page_headers(pid, memory):
-            used_blocks, freed_block, block_bytes = read(memory, header, PAGE_HEADER)
+            block_bytes, used_blocks, freed_block = read(memory, header, PAGE_HEADER)
             # A block that another thread has freed counts as used until the page's thread collects it.
             freed_block &= ~OWNED_FLAG
             while freed_block and used_blocks:
@@ -55,7 +59,7 @@ def page_headers(pid, memory):
     (page_map,) = read(memory, load_address + page_map_offset(executable), POINTER)
     headers = set()
     for number in table_numbers:
-        (table,) = read(memory, page_map + number * POINTER.size, POINTER)
+        (table,) = read(memory, page_map + TABLES_OFFSET + number * POINTER.size, POINTER)
         if table:
             headers.update(read(memory, table, TABLE))
     return headers - {0}
@@ -65,9 +69,9 @@ def page_headers(pid, memory):
 def page_map_offset(executable):
     symbols = subprocess.run(["nm", "--no-sort", executable], capture_output=True, text=True)
     for line in symbols.stdout.splitlines():
-        if line.endswith(" _mi_page_map"):
-            return int(line.split()[0], 16)
-    raise OSError(f"{executable} lacks the symbols of mimalloc 3")
+        if line.endswith(" _mi_process"):
+            return int(line.split()[0], 16) + PAGE_MAP_OFFSET
+    raise OSError(f"{executable} lacks the symbols of mimalloc 3.7")
 
 
 def read(memory, address, layout):

@@ -3,7 +3,7 @@
 #
 #   (no flag)    the mock engine of Dynamo, 230 MB
 #   --vllm       6 GB
-#   --sglang     5 GB; needs Python 3.11
+#   --sglang     5 GB; needs micromamba
 #   --llamacpp   1 GB; needs micromamba
 #   --ollama     150 MB; needs micromamba
 set -euo pipefail
@@ -26,11 +26,17 @@ installed=$folder/installed.txt
 cmp -s <(inputs) "$installed" && exit
 
 rm -rf "$folder"
-python3 -m venv "$folder"
+python=python3
+if [ "$name" = sglang ]; then
+    # SGLang has no build for later versions of Python.
+    micromamba create --yes --quiet --prefix "$PWD/$folder/conda" --channel conda-forge python=3.13
+    python=$folder/conda/bin/python
+fi
+"$python" -m venv "$folder"
 pip_install() { "$folder/bin/pip" install --quiet --disable-pip-version-check --no-deps "$@"; }
 if [ "$name" = sglang ]; then
     # uv unpacks the 5 GB in a fraction of pip's time.
-    pip_install uv==0.13.15
+    pip_install uv==0.14.1
     "$folder/bin/uv" pip install --quiet --python "$folder/bin/python" --no-deps --requirement "$requirements"
 else
     pip_install --requirement "$requirements"

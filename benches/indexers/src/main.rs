@@ -73,6 +73,8 @@ fn measure(name: &str, traffic: Traffic, room: f64) {
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
+    // The allocator disables huge pages for the process, and a node allows them again.
+    rustix::thread::disable_transparent_huge_pages(false)?;
     let room = std::env::args().nth(1).map_or(Ok(DEFAULT_ROOM), |text| text.parse())?;
     println!("| time for a block, ns | reports of each block | prefixd | Dynamo | SMG |\n|---|---|---|---|---|");
     measure("long prefills", PREFILLS, room);

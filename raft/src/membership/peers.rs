@@ -102,7 +102,7 @@ pub(crate) enum AskError {
 }
 
 /// Calls to a peer. The caller drops a call that takes too long, but the request may still reach the peer later.
-pub trait Peers: Send + Sync {
+pub(crate) trait Peers: Send + Sync {
     /// Asks for the state of the peer. An answer under another name is an error.
     fn status(&self, peer: &Peer) -> impl Future<Output = Result<PeerAnswer, AskError>> + Send;
 

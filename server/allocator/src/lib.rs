@@ -1,10 +1,8 @@
 //! Sets an option of mimalloc. It is a crate of its own, so that the server can forbid unsafe code.
 
-use libmimalloc_sys::{mi_option_set_default, mi_option_t};
+use libmimalloc_sys::{mi_option_purge_delay, mi_option_set_default};
 use std::ffi::c_long;
 
-/// `mi_option_purge_delay` in mimalloc.h, for which the bindings have no constant.
-const PURGE_DELAY_OPTION: mi_option_t = 15;
 /// Time before freed memory is returned to the system. With the default of one second, the buffers that a snapshot has
 /// freed add up to several times its working set.
 const PURGE_DELAY_MS: c_long = 10;
@@ -16,17 +14,6 @@ pub fn shorten_purge_delay() {
     let is_only_thread = std::fs::read_dir("/proc/self/task").is_ok_and(|threads| threads.count() == 1);
     if is_only_thread {
         // SAFETY: the call stores an integer in the allocator's table of options, which no other thread can be reading.
-        unsafe { mi_option_set_default(PURGE_DELAY_OPTION, PURGE_DELAY_MS) }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    #[expect(unsafe_code, reason = "the allocator has only a C interface for its options")]
-    fn the_number_is_that_of_the_purge_delay() {
-        // SAFETY: no other test uses the allocator.
-        let default = unsafe { libmimalloc_sys::mi_option_get(super::PURGE_DELAY_OPTION) };
-        assert_eq!(default, 1_000, "only the purge delay has this default");
+        unsafe { mi_option_set_default(mi_option_purge_delay, PURGE_DELAY_MS) }
     }
 }

@@ -155,7 +155,7 @@ fn copy_log(old_store: &Path, witnessed: &StateRow, draft: &Path) -> Result<(), 
     builder.set_cache_size(BUFFER_BYTES).set_check_integrity_on_open(true);
     let database = builder.open(old_store).map_err(redb_error)?;
     let transaction = database.begin_read().map_err(redb_error)?;
-    let stored = transaction.open_table(STATE).map_err(redb_error)?.get(0).map_err(redb_error)?;
+    let stored = transaction.open_table(STATE).map_err(redb_error)?.get_owned(0).map_err(redb_error)?;
     let row = stored.and_then(|row| decode_old_row(row.value())).ok_or_else(|| damage("its state row is damaged"))?;
     if row.store_uuid != witnessed.store_uuid {
         return Err(Error::Defect(LogDefect::ForeignStore { found: row.store_uuid, expected: witnessed.store_uuid }));

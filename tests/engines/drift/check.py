@@ -1,6 +1,6 @@
 """Compares the newest vLLM and SGLang with what prefixd assumes about them, without installing or running them.
 
-Usage: check.py [ENGINE[==VERSION]...] [--source FOLDER]. Needs Python 3.11 or later, with pip.
+Usage: check.py [ENGINE[==VERSION]...] [--source FOLDER]. Needs pip.
 README.md explains what is compared, and what to do about a failure.
 """
 

@@ -33,7 +33,9 @@ echo "== base image from the C library of this machine"
 mkdir -p "$work/base" "$work/build/out/data"
 # A static binary has no libraries.
 { ldd "$binary" 2>/dev/null || true; } | { grep -o '/[^ ]*' || true; } | while read -r library; do
-    install -D "$(realpath "$library")" "$work/base$library"
+    # The image has no ld.so.cache, so the library of a compiler that is installed elsewhere moves to a default folder.
+    [[ $library == /lib* || $library == /usr/lib* ]] && destination=$library || destination=/usr/lib/${library##*/}
+    install -D "$(realpath "$library")" "$work/base$destination"
 done
 install -d --mode=1777 "$work/base/tmp"
 if [ -n "${2-}" ]; then

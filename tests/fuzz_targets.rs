@@ -2,7 +2,7 @@
 //! changed ones and random bytes. PREFIXD_FUZZED_CASES sets the number of cases. PREFIXD_FUZZED_SEEDS names a folder
 //! that the valid inputs are written to, one subfolder for each target, as a corpus for the fuzzer.
 
-#![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
+#![expect(clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
 
 use bytes::Bytes;
 use prefixd_index::command::{Batch, ClusterMeta, Command, EntryAccesses, Probe, StampedCommand};

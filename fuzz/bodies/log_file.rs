@@ -27,7 +27,7 @@ fn next_frame(previous: &[u8], sequence: u64, row_input: &[u8], record_input: &[
         row.extend(u64::from(*number).to_le_bytes());
     }
     let mut records = Vec::new();
-    for record in record_input.chunks_exact(RECORD_INPUT_BYTES) {
+    for record in record_input.as_chunks::<RECORD_INPUT_BYTES>().0 {
         records.extend(u64::from(record[0]).to_le_bytes());
         records.extend(u64::from(record[1]).to_le_bytes());
         records.extend(u32::from(record[2]).to_le_bytes());

@@ -49,7 +49,7 @@ mod tests {
     #[test]
     fn writes_a_man_page_for_each_command() {
         let folder = tempfile::tempdir().unwrap();
-        run(&Generate::Man { folder: folder.path().to_owned() }).unwrap();
+        assert_eq!(run(&Generate::Man { folder: folder.path().to_owned() }).unwrap(), ExitCode::SUCCESS);
         for page in ["prefixd.1", "prefixd-serve.1", "prefixd-ctl-status.1"] {
             let text = std::fs::read_to_string(folder.path().join(page)).unwrap();
             assert!(text.contains(".SH NAME"), "{page}");

@@ -46,7 +46,7 @@ fn a_snapshot_takes_little_memory_and_few_writes() {
     let mut record = vec![0u8; RECORD_BYTES as usize];
     phase("put", before_mib, || {
         for _ in 0..records {
-            for word in record.chunks_exact_mut(8) {
+            for word in record.as_chunks_mut::<8>().0 {
                 random ^= random << 13;
                 random ^= random >> 7;
                 random ^= random << 17;

@@ -3,7 +3,7 @@
 //! PREFIXD_CHAOS=long runs those of docs/contributing/reliability.md. The scenarios with time limits are in
 //! `tests/failover`.
 
-#![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
+#![expect(clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
 
 mod accuracy;
 mod address_change;

@@ -1,6 +1,6 @@
 //! Runs the same cases with the clients of all languages. A small program drives each client, see `driver.rs`.
 
-#![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
+#![expect(clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
 
 mod choose;
 mod driver;

@@ -1,7 +1,5 @@
 //! Tests of commands against running nodes.
 
-#![expect(clippy::unwrap_used, reason = "a test may panic")]
-
 mod compatibility;
 mod demo;
 mod doctor;

@@ -6,8 +6,6 @@
 //! The engine is Dynamo's mock engine, or vLLM with `PREFIXD_TEST_ENGINE=vllm`. `install.sh` installs them, and
 //! `install-envoy.sh` Envoy. `kinds` has the tests with SGLang, llama.cpp and Ollama.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on says so by panicking")]
-
 use prefixd_test_support::ports;
 
 mod causes;

@@ -2,7 +2,7 @@
 //! machine, and run one at a time. By default a scenario runs a few rounds, and PREFIXD_CHAOS=long runs many. The
 //! limits are the same.
 
-#![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
+#![expect(clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
 
 mod client_view;
 mod five_nodes;

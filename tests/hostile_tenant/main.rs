@@ -5,8 +5,6 @@
 //! These tests compare consecutive phases, so other tests must not change the load of the machine in between. That is why
 //! they aren't among the chaos tests, which run in parallel.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on says so by panicking")]
-
 mod resources;
 
 use futures::future::join_all;

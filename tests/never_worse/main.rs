@@ -5,8 +5,6 @@
 //! rounds are drawn from, and `setup` has their roles and connectors. Most rounds are `simulated` in virtual time, and a
 //! few run on `sockets`. `scenarios` uses the same parts for fixed sequences.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on says so by panicking")]
-
 mod fleet;
 mod frozen_prefill;
 mod outcome;

@@ -1,8 +1,6 @@
 //! What prefixd promises, once each, on real processes. These tests wait for results and limit no time, so they pass on
 //! a busy machine. `tests/chaos` and `tests/failover` have the same faults under load.
 
-#![expect(clippy::unwrap_used, reason = "a test may panic")]
-
 mod disks;
 mod durability;
 mod lookups;

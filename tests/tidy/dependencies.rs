@@ -66,7 +66,7 @@ const WORKSPACE: &[(&str, &[&str])] = &[
     ("test-seeds", &[]),
     ("test-simulation", &["simulator", "routing", "tokenizer", "index", "proto", "net"]),
     ("test-support", &[]),
-    ("harness", &["server", "client", "proto", "storage", "net", "test-seeds", "test-support"]),
+    ("harness", &["server", "proto", "storage", "net", "test-seeds", "test-support"]),
 ];
 
 /// External crates that only some crates of the workspace may use.

@@ -88,7 +88,7 @@ impl LocalModel {
 
     fn encode_with_options(&self, text: &str, mut options: EncodeOptions) -> Result<Vec<u32>, RenderError> {
         // Only aligned chunks are tested, so a word of less than twice the limit may pass.
-        if text.as_bytes().chunks_exact(MAX_WORD_BYTES).any(may_be_one_word) {
+        if text.as_bytes().as_chunks().0.iter().any(may_be_one_word) {
             return Err(RenderError::TooLong(MAX_WORD_BYTES));
         }
         // Some files have the padding and the truncation of a training run.
@@ -145,6 +145,6 @@ fn compile_template(
 }
 
 /// Returns true if the bytes are all whitespace, or contain none.
-fn may_be_one_word(bytes: &[u8]) -> bool {
+fn may_be_one_word(bytes: &[u8; MAX_WORD_BYTES]) -> bool {
     bytes.iter().all(u8::is_ascii_whitespace) || !bytes.iter().any(u8::is_ascii_whitespace)
 }

@@ -18,7 +18,7 @@ pub enum DiscoveryError {
     #[error("{url}: {source}")]
     Request {
         /// URL of the engine.
-        url: BaseUrl,
+        url: Box<BaseUrl>,
         /// What went wrong.
         source: RequestError,
     },
@@ -81,7 +81,7 @@ fn unreachable_hint(error: &HttpError) -> &'static str {
 /// # Errors
 /// The engine can't be reached or has too many ranks, or the URL isn't that of an engine.
 pub async fn discover(api: &EngineApi) -> Result<Description, DiscoveryError> {
-    let failed = |source| DiscoveryError::Request { url: api.url.clone(), source };
+    let failed = |source| DiscoveryError::Request { url: Box::new(api.url.clone()), source };
     let unresponsive = |error| failed(RequestError::Unresponsive(error));
     let models = list_models(api).await.map_err(failed)?;
     let kind = api.reader().recognize(&models).await.map_err(unresponsive)?;

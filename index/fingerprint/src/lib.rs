@@ -28,8 +28,8 @@ fn content_hash_of_any_size(block: &[u32]) -> u64 {
     const STACK_TOKENS: usize = 64;
     if block.len() <= STACK_TOKENS {
         let mut bytes = [0u8; STACK_TOKENS * 4];
-        for (word, token) in bytes.chunks_exact_mut(4).zip(block) {
-            word.copy_from_slice(&token.to_le_bytes());
+        for (word, token) in bytes.as_chunks_mut::<4>().0.iter_mut().zip(block) {
+            *word = token.to_le_bytes();
         }
         return xxh3_64_with_seed(bytes.get(..block.len() * 4).unwrap_or(&[]), SEED);
     }

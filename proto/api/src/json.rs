@@ -75,7 +75,7 @@ impl std::str::FromStr for Hash {
         if !nibbles.len().is_multiple_of(2) {
             return Err(ParseError::OddHashLength { digits: digits.to_owned() });
         }
-        Ok(Self(nibbles.chunks_exact(2).map(|pair| pair[0] << 4 | pair[1]).collect()))
+        Ok(Self(nibbles.as_chunks().0.iter().map(|[high, low]| high << 4 | low).collect()))
     }
 }
 

@@ -483,7 +483,7 @@ fn lookup(
 
 /// Checks all nodes at an interval until the run ends.
 pub(super) async fn run() {
-    for interval in 1.. {
+    for interval in 1..=u64::MAX {
         tokio::time::sleep(INTERVAL).await;
         for process in process::members() {
             let metrics = process.metrics().unwrap();

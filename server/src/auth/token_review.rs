@@ -59,12 +59,12 @@ pub enum ReviewError {
     #[error("the token reviewer did not respond within {0:?}")]
     Timeout(Duration),
     #[error("the token reviewer at {url} failed: {source}")]
-    Request { url: BaseUrl, source: HttpError },
+    Request { url: Box<BaseUrl>, source: HttpError },
     #[error("the token reviewer at {url} failed: status {status}")]
-    Status { url: BaseUrl, status: StatusCode },
+    Status { url: Box<BaseUrl>, status: StatusCode },
     /// The parser's error is dropped, because it may quote the token.
     #[error("the token reviewer at {url} failed: the response is not a TokenReview")]
-    InvalidResponse { url: BaseUrl },
+    InvalidResponse { url: Box<BaseUrl> },
 }
 
 /// Configuration of a [`TokenReviewer`].
@@ -200,11 +200,11 @@ impl TokenReviewer {
         let request = client.post(url, path_suffix, body.to_string());
         let response = request.authorization(authorization.as_deref()).send(self.config.timeout).await;
         let HttpResponse { status, body } =
-            response.map_err(|source| ReviewError::Request { url: url.clone(), source })?;
+            response.map_err(|source| ReviewError::Request { url: Box::new(url.clone()), source })?;
         if !status.is_success() {
-            return Err(ReviewError::Status { url: url.clone(), status });
+            return Err(ReviewError::Status { url: Box::new(url.clone()), status });
         }
-        serde_json::from_slice(&body).map_err(|_| ReviewError::InvalidResponse { url: url.clone() })
+        serde_json::from_slice(&body).map_err(|_| ReviewError::InvalidResponse { url: Box::new(url.clone()) })
     }
 }
 

@@ -68,16 +68,12 @@ fn is_alive(pid: &str) -> bool {
 /// Creates the file $name.up with the process id, atomically.
 const UP: &str = "echo $$ > $dir/$name.tmp; mv $dir/$name.tmp $dir/$name.up";
 
-fn assert_code(code: ExitCode, expected: ExitCode) {
-    assert_eq!(format!("{code:?}"), format!("{expected:?}"));
-}
-
 #[tokio::test]
 async fn first_signal_stops_all_nodes_gracefully() {
     let cluster = start(&format!("trap 'touch $dir/$name.down; exit 0' TERM; {UP}; while :; do sleep 0.05; done"), 60);
     cluster.wait_for_files("up").await;
     cluster.signals.send("SIGINT").await.unwrap();
-    assert_code(cluster.running.await.unwrap(), ExitCode::SUCCESS);
+    assert_eq!(cluster.running.await.unwrap(), ExitCode::SUCCESS);
     for name in ["n0", "n1"] {
         assert!(cluster.dir.path().join(format!("{name}.down")).exists(), "{name} got no SIGTERM");
     }
@@ -92,7 +88,7 @@ async fn stops_engines_before_nodes() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     cluster.signals.send("SIGINT").await.unwrap();
-    assert_code(cluster.running.await.unwrap(), ExitCode::SUCCESS);
+    assert_eq!(cluster.running.await.unwrap(), ExitCode::SUCCESS);
     let stopped = std::fs::read_to_string(cluster.dir.path().join("stopped")).unwrap();
     let stopped: Vec<&str> = stopped.lines().collect();
     assert_eq!(stopped, ["simulated-engine", "simulated-engine", "serve", "serve"]);
@@ -105,21 +101,21 @@ async fn kills_nodes_after_the_timeout_or_a_second_signal() {
     after_timeout.wait_for_files("up").await;
     let pids = [after_timeout.pid("n0"), after_timeout.pid("n1")];
     after_timeout.signals.send("SIGTERM").await.unwrap();
-    assert_code(after_timeout.running.await.unwrap(), ExitCode::FAILURE);
+    assert_eq!(after_timeout.running.await.unwrap(), ExitCode::FAILURE);
     assert!(!pids.iter().any(|pid| is_alive(pid)), "{pids:?}");
 
     let after_signal = start(&script, 3600);
     after_signal.wait_for_files("up").await;
     after_signal.signals.send("SIGINT").await.unwrap();
     after_signal.signals.send("SIGINT").await.unwrap();
-    assert_code(after_signal.running.await.unwrap(), ExitCode::FAILURE);
+    assert_eq!(after_signal.running.await.unwrap(), ExitCode::FAILURE);
 }
 
 #[tokio::test]
 async fn does_not_restart_nodes() {
     let cluster = start(&format!("{UP}; echo $$ >> $dir/$name.starts; exit 3"), 60);
     let (dir, signals) = (cluster.dir, cluster.signals);
-    assert_code(cluster.running.await.unwrap(), ExitCode::FAILURE);
+    assert_eq!(cluster.running.await.unwrap(), ExitCode::FAILURE);
     for name in ["n0", "n1"] {
         let starts = std::fs::read_to_string(dir.path().join(format!("{name}.starts"))).unwrap();
         assert_eq!(starts.lines().count(), 1);
@@ -171,7 +167,7 @@ fn rejects_data_of_more_nodes() {
 async fn sets_the_parent_variable() {
     let cluster = start(&format!("echo $PREFIXD_EXIT_WITH_PARENT > $dir/$name.parent; {UP}"), 60);
     let dir = cluster.dir;
-    cluster.running.await.unwrap();
+    assert_eq!(cluster.running.await.unwrap(), ExitCode::FAILURE, "the scripts end without a signal");
     let parent = std::fs::read_to_string(dir.path().join("n0.parent")).unwrap();
     assert_eq!(parent.trim(), std::process::id().to_string());
 }

@@ -41,7 +41,7 @@ impl FrameWriter {
         self.buffer.extend_from_slice(record);
         self.records += 1;
         let full_bytes = self.buffer.len() / CHUNK_BYTES * CHUNK_BYTES;
-        for chunk in self.buffer[..full_bytes].chunks_exact(CHUNK_BYTES) {
+        for chunk in self.buffer.as_chunks::<CHUNK_BYTES>().0 {
             self.hasher.update(chunk);
             self.bytes += CHUNK_BYTES as u64;
             emit(chunk)?;

@@ -88,7 +88,7 @@ impl Clients {
             let client = HttpClient::with_tls(tls.clone());
             let results = Arc::clone(&results);
             tasks.spawn(async move {
-                for number in 0.. {
+                for number in 0..=usize::MAX {
                     let _sending = pause.read().await;
                     let result = chat(&client, &url, number).await;
                     results.lock().unwrap().push(result.map_err(|error| format!("{url}: {error}")));

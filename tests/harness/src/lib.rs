@@ -1,11 +1,6 @@
 //! What tests of whole nodes share: real processes, traffic on them, faults, and what must hold meanwhile.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::missing_errors_doc,
-    missing_docs,
-    reason = "only tests use this crate, and they may panic"
-)]
+#![expect(clippy::missing_errors_doc, missing_docs, reason = "only tests use this crate")]
 
 pub mod addresses;
 pub mod browser;

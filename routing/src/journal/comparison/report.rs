@@ -189,8 +189,8 @@ impl Report {
 /// The rows for the samples of the complete pairs.
 fn rows(plan: &Plan, samples: &[Sample], risk: f64) -> Vec<Row> {
     let mut pairs: Vec<Pair<'_>> = Vec::new();
-    for (number, periods) in samples.chunks_exact(2).enumerate() {
-        let mut pair = [&periods[0], &periods[1]];
+    for (number, [first, second]) in samples.as_chunks().0.iter().enumerate() {
+        let mut pair = [first, second];
         if plan.is_baseline(2 * number) {
             pair.reverse();
         }

@@ -30,7 +30,7 @@ const MAX_WINDOW_US: f64 = 25_000.0;
 /// Smallest share of a tenant's reports that is assumed to come through this node.
 const MIN_OWN_SHARE: f64 = 0.2;
 /// Share of a commit's duration that the windows of the waiting lanes may take. Below 1, a backlog shrinks the windows.
-const WINDOW_SHARE: f64 = 0.9;
+const WINDOW_SHARE: f64 = 0.85;
 /// Largest factor by which a window grows with one commit, so that one slow commit doesn't admit a long backlog.
 const MAX_WINDOW_GROWTH: f64 = 1.25;
 /// Target size of the updates into which a large update is split, in blocks.

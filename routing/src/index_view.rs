@@ -1,6 +1,6 @@
 //! Read access to the index, which the server provides.
 
-use prefixd_index::View;
+use prefixd_index::{MatchRule, View};
 use std::sync::Arc;
 
 /// The index at one point in time.
@@ -11,6 +11,8 @@ pub struct IndexView {
     pub now_us: u64,
     /// Whether the local state is up to date with the cluster.
     pub freshness: Freshness,
+    /// The rule of the node's lookups.
+    pub match_rule: MatchRule,
 }
 
 /// Whether a node has the cluster's latest state.

@@ -3,14 +3,13 @@
 use crate::catalog::directory::{NO_SLOTS, ReplicaSlots};
 use crate::catalog::tables::Tables;
 use crate::limits::RESERVED_TENANT;
-use crate::lookup::match_rule::of_slot;
+use crate::lookup::match_rule::{MatchRule, of_slot};
 use crate::lookup::request::LookupRequest;
 use crate::lookup::resume_points;
 use crate::lookup::scoring::Freshness;
 use crate::lookup::scratch::LookupScratch;
 use crate::store::chain_lookup::{self, ChainProbe, Match};
 use crate::store::span;
-use crate::store::work_limit::WorkLimit;
 use std::sync::Arc;
 
 /// T1, the engine's own cache. Colder tiers have higher numbers.
@@ -60,6 +59,7 @@ fn held_blocks(found: &Match) -> HeldBlocks {
 pub(crate) fn find<B: AsRef<[u8]>, R>(
     tables: &Tables,
     request: &LookupRequest<'_, B>,
+    rule: MatchRule,
     coldest_tier: Option<i32>,
     now_us: u64,
     scratch: &mut LookupScratch,
@@ -88,7 +88,7 @@ pub(crate) fn find<B: AsRef<[u8]>, R>(
         probe.exact(&tables.store, first_hash, matches);
     } else {
         let never_interrupted = || false;
-        probe.chain(&tables.store, hashes, matches, &mut WorkLimit::new(&never_interrupted));
+        rule.find(&probe, &tables.store, hashes, matches, &never_interrupted);
         // The engine of a hybrid model can resume a prompt only at some positions.
         resume_points::shorten(&probe, &tables.store, hashes, matches);
     }

@@ -15,6 +15,7 @@ use crate::lookup::config::{LookupRules, RankConfig};
 use crate::lookup::explain;
 use crate::lookup::explanation::{Explanation, PromptDepths};
 use crate::lookup::heartbeats::{self, NotRegistered};
+use crate::lookup::match_rule::MatchRule;
 use crate::lookup::matches::{self, Holders};
 use crate::lookup::reason::Gate;
 use crate::lookup::request::{LookupAnswer, LookupRequest};
@@ -133,12 +134,13 @@ impl View {
     pub fn matches<B: AsRef<[u8]>, R>(
         &self,
         request: &LookupRequest<'_, B>,
+        rule: MatchRule,
         coldest_tier: Option<i32>,
         now_us: u64,
         scratch: &mut LookupScratch,
         on_result: impl FnOnce(Holders<'_>) -> R,
     ) -> R {
-        matches::find(&self.tables, request, coldest_tier, now_us, scratch, on_result)
+        matches::find(&self.tables, request, rule, coldest_tier, now_us, scratch, on_result)
     }
 
     /// True if an update has entries, and its timestamp is so old that they have expired at `now_us`.

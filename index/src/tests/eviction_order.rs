@@ -332,8 +332,14 @@ fn a_slab_that_another_replica_splits_keeps_its_order() {
     assert_eq!(run.evicted_entries, 2);
     let block_hashes = &Blocks { prompt: 1, positions: 1..8 }.hashes();
     let request = LookupRequest { tenant: TENANT, model: "m", scheme: "s", block_hashes, ..LookupRequest::default() };
-    let held =
-        run.running.view().matches(&request, None, run.now_us, &mut LookupScratch::default(), |all| all.get("a"));
+    let held = run.running.view().matches(
+        &request,
+        crate::MatchRule::LeadingRun,
+        None,
+        run.now_us,
+        &mut LookupScratch::default(),
+        |all| all.get("a"),
+    );
     assert_eq!(held.map(|held| held.blocks), Some(6), "only the blocks between the two ends remain");
 }
 

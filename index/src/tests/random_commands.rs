@@ -362,11 +362,13 @@ impl RandomRun {
         assert_eq!(explanation.reported_block_tokens, self.model.reported_block_tokens(request), "{at}");
         explain::check(&explanation, (request, &ours), (&self.model, now), &at);
         let has_chain = explanation.input.is_some_and(|input| input.kind == InputKind::BlockHashes);
-        if has_chain && config.match_rule == MatchRule::LeadingRun {
-            let matches: BTreeMap<_, _> = self.index.view().matches(request, None, now, &mut self.scratch, |holders| {
-                assert!(holders.iter().all(|(replica, held)| holders.get(replica) == Some(held)), "{at}");
-                holders.iter().map(|(replica, held)| (Arc::clone(replica), held.blocks)).collect()
-            });
+        if has_chain {
+            let view = self.index.view();
+            let matches: BTreeMap<_, _> =
+                view.matches(request, config.match_rule, None, now, &mut self.scratch, |holders| {
+                    assert!(holders.iter().all(|(replica, held)| holders.get(replica) == Some(held)), "{at}");
+                    holders.iter().map(|(replica, held)| (Arc::clone(replica), held.blocks)).collect()
+                });
             let is_active =
                 |found: &&ReplicaMatch| found.matched_blocks > 0 && found.gate != Some(Gate::InactiveReplica);
             let expected = explanation.replicas.iter().filter(is_active);

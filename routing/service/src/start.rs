@@ -136,6 +136,7 @@ fn index_reader(host: &Host<'_>) -> ReadIndex {
     let node = host.index.node.clone();
     let health = Arc::clone(&host.index.health);
     let max_leader_silence = host.config.settings.max_staleness.max(REGISTRATIONS_TRUSTED_FOR);
+    let match_rule = host.config.rank().match_rule;
     let is_standalone = host.config.is_standalone();
     let is_successor = host.restore.predecessor.is_some();
     Arc::new(move || {
@@ -149,7 +150,7 @@ fn index_reader(host: &Host<'_>) -> ReadIndex {
             _ if sample.is_read_only => Freshness::ReadOnly,
             _ => Freshness::Current,
         };
-        IndexView { view: node.view(), now_us: node.now_us(), freshness }
+        IndexView { view: node.view(), now_us: node.now_us(), freshness, match_rule }
     })
 }
 

@@ -90,6 +90,8 @@ impl<'a> Scope<'a> {
         let Self { model, adapter } = self;
         let scheme = &*model.scheme;
         let request = LookupRequest { tenant: &model.tenant, model: &model.name, scheme, adapter, ..hashes };
-        SCRATCH.with_borrow_mut(|scratch| index.view.matches(&request, coldest_tier, index.now_us, scratch, take))
+        SCRATCH.with_borrow_mut(|scratch| {
+            index.view.matches(&request, index.match_rule, coldest_tier, index.now_us, scratch, take)
+        })
     }
 }

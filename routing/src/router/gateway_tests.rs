@@ -99,8 +99,12 @@ impl Site {
         let started = Instant::now();
         let freshness = Arc::new(Mutex::new(Freshness::Current));
         let shared = Arc::clone(&freshness);
-        let read: ReadIndex =
-            Arc::new(move || IndexView { view: Arc::clone(&view), now_us: now_us(started), freshness: *shared.lock() });
+        let read: ReadIndex = Arc::new(move || IndexView {
+            view: Arc::clone(&view),
+            now_us: now_us(started),
+            freshness: *shared.lock(),
+            match_rule: Default::default(),
+        });
         let engines = EngineConfig {
             tuning: Default::default(),
             default_tenant: "t".into(),

@@ -10,7 +10,7 @@ use crate::finding_codes as codes;
 use crate::lookup_samples::{Evaluation, LookupNames, Observations, Sample, TokenCounts, model_key};
 use prefixd_index::delta::CacheCounters;
 use prefixd_index::engine::{EngineStatus, Registration, ReplicaId};
-use prefixd_index::{Gate, LookupRequest, LookupScratch, View};
+use prefixd_index::{Gate, LookupRequest, LookupScratch, MatchRule, View};
 use prefixd_proto::finding::{Finding, Severity};
 use prefixd_proto::live::ModelLookups;
 use prefixd_raft::producer_names::{describe, list, shorten};
@@ -177,7 +177,9 @@ impl Traffic {
             }
             let is_in_index = |prefix_hash: &Vec<u8>| {
                 let request = LookupRequest { prefix_hash, ..names };
-                view.matches(&request, None, now_us, &mut self.scratch, |holders| holders.iter().next().is_some())
+                view.matches(&request, MatchRule::default(), None, now_us, &mut self.scratch, |holders| {
+                    holders.iter().next().is_some()
+                })
             };
             sample.was_indexed = sample.was_indexed || sample.last_hashes.iter().any(is_in_index);
         }

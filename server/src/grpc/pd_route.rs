@@ -7,7 +7,7 @@ use crate::grpc::GrpcContext;
 use prefixd_index::engine::EngineStatus;
 use prefixd_index::limits::MAX_CHAIN_BLOCKS;
 use prefixd_index::overrides::Action;
-use prefixd_index::{LookupRequest, LookupScratch, RankConfig, ReportedStats, View, fingerprint};
+use prefixd_index::{LookupRequest, LookupScratch, MatchRule, RankConfig, ReportedStats, View, fingerprint};
 use prefixd_net::BaseUrl;
 use prefixd_proto::inferencecache::registered_replica::Role;
 use prefixd_proto::inferencecache::{LookupPdRouteRequest, LookupPdRouteResponse};
@@ -92,7 +92,7 @@ impl GrpcContext {
             let mut of_model = self::candidates(&view, &request);
             of_model.retain(|one| view.serves_name(&request.tenant_id, &request.model_id, &one.replica, &name));
             fill_block_sizes(&mut of_model, &view, &request, &self.rank);
-            fill_cached_tokens(&mut of_model, &view, &request, self.node.now_us());
+            fill_cached_tokens(&mut of_model, &view, &request, self.rank.match_rule, self.node.now_us());
             candidates.append(&mut of_model);
         }
         // Breaks ties at random.
@@ -200,7 +200,13 @@ fn fill_block_sizes(candidates: &mut [Candidate], view: &View, request: &LookupP
 
 /// Looks up how much of the prompt each candidate has cached. A request without token ids has only the hash of its
 /// whole prefix, which is cached entirely or not at all.
-fn fill_cached_tokens(candidates: &mut [Candidate], view: &View, request: &LookupPdRouteRequest, now_us: u64) {
+fn fill_cached_tokens(
+    candidates: &mut [Candidate],
+    view: &View,
+    request: &LookupPdRouteRequest,
+    rule: MatchRule,
+    now_us: u64,
+) {
     let formats: BTreeSet<_> = candidates.iter().map(|candidate| candidate.format.clone()).collect();
     let root = (!request.cache_salt.is_empty()).then(|| fingerprint::salt_root(&request.cache_salt));
     let has_token_ids = !request.token_ids.is_empty();
@@ -218,7 +224,7 @@ fn fill_cached_tokens(candidates: &mut [Candidate], view: &View, request: &Looku
             block_hashes: &block_hashes,
             ..LookupRequest::default()
         };
-        view.matches(&lookup, None, now_us, &mut scratch, |holders| {
+        view.matches(&lookup, rule, None, now_us, &mut scratch, |holders| {
             for candidate in candidates.iter_mut().filter(|candidate| candidate.format == format) {
                 let Some(held) = holders.get(&candidate.replica) else { continue };
                 candidate.cached_tokens =

@@ -387,3 +387,24 @@ async fn a_lookup_of_a_prefix_that_all_engines_hold_counts_as_matched() {
     assert_eq!(server.metric(MATCHED).await, Some(80.0));
     server.stop().await;
 }
+
+#[tokio::test]
+async fn a_replica_without_a_registration_matches_by_the_rule_of_the_lookups() {
+    let prompt: Vec<u32> = (0..20 * 16 + 1).collect();
+    for (rule, cached_tokens) in [("leading-run", 0), ("deepest-block", 20 * 16)] {
+        let server = start_node(&[("match_rule", rule)]).await;
+        let mut report = update("", 0);
+        report.prefixes.clear();
+        // The index lacks the first blocks, as after the expiry of a system prompt.
+        for (hash, blocks) in fingerprint::chain(&prompt, 16).zip(1..).skip(8) {
+            let prefix_hash = fingerprint::to_bytes(hash).to_vec().into();
+            report.prefixes.push(wire::PrefixEntry { prefix_hash, token_count: 16 * blocks, ..Default::default() });
+        }
+        server.client().await.report_cache_state(tokio_stream::iter([report])).await.unwrap();
+        let mut gateway = GatewayClient::new(server.channel().await);
+        let response = gateway.choose(of_tokens(prompt.clone())).await.unwrap().into_inner();
+        assert!(response.engine.is_some(), "{rule}");
+        assert_eq!(response.cached_tokens, cached_tokens, "{rule}");
+        server.stop().await;
+    }
+}

@@ -14,8 +14,12 @@ use prefixd_proto::ingest::DropCounts;
 /// The tenant `t`, which reads this index.
 fn tenant_of(index: &Index) -> Tenant {
     let view = Arc::new(index.view());
-    let read: ReadIndex =
-        Arc::new(move || IndexView { view: Arc::clone(&view), now_us: 1, freshness: Freshness::Current });
+    let read: ReadIndex = Arc::new(move || IndexView {
+        view: Arc::clone(&view),
+        now_us: 1,
+        freshness: Freshness::Current,
+        match_rule: Default::default(),
+    });
     let config = Arc::new(EngineConfig {
         tuning: Default::default(),
         default_tenant: "t".into(),

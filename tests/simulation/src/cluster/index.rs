@@ -44,7 +44,12 @@ impl Default for SharedIndex {
 impl SharedIndex {
     pub(super) fn reader(&self) -> ReadIndex {
         let view = Arc::clone(&self.view);
-        Arc::new(move || IndexView { view: Arc::clone(&view), now_us: now_us(), freshness: Freshness::Current })
+        Arc::new(move || IndexView {
+            view: Arc::clone(&view),
+            now_us: now_us(),
+            freshness: Freshness::Current,
+            match_rule: Default::default(),
+        })
     }
 
     pub(super) fn proposer(self: Arc<Self>) -> Propose {

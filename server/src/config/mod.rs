@@ -65,9 +65,9 @@ pub enum ConfigError {
     /// The settings file can't be read.
     #[error("--config {}: {source}", path.display())]
     Read { path: PathBuf, source: io::Error },
-    /// The settings file isn't TOML.
-    #[error("--config {}: {source}", path.display())]
-    Syntax { path: PathBuf, source: toml::de::Error },
+    /// The settings file isn't TOML. The parser's error is dropped, because it quotes the line, which may have a secret.
+    #[error("--config {}: invalid TOML in line {line}: {message}", path.display())]
+    Syntax { path: PathBuf, line: usize, message: String },
     /// Some settings are invalid. The message has one line for each problem.
     #[error("{}", join_lines(.0))]
     Problems(Vec<Problem>),
@@ -81,7 +81,7 @@ pub enum ConfigError {
 #[expect(missing_docs, reason = "the messages describe the fields")]
 pub enum Problem {
     /// A value can't be parsed.
-    #[error("--{}: expected {expected}, got {:?} (from {})", flag_of(key), given.text, given.source)]
+    #[error("--{}: expected {expected}, got {:?} (from {})", flag_of(key), without_credentials(&given.text), given.source)]
     InvalidValue { key: String, given: RawSetting, expected: String },
     /// The settings file has a key that no table has.
     #[error("{}: unknown key {key:?}; {}", path.display(), suggestion(*similar_key))]
@@ -106,6 +106,16 @@ impl Problem {
 
 fn join_lines(problems: &[Problem]) -> String {
     problems.iter().map(Problem::to_string).collect::<Vec<_>>().join("\n")
+}
+
+/// Hides the user and the password of a URL, which needn't be valid.
+fn without_credentials(text: &str) -> String {
+    if let Some((scheme, rest)) = text.split_once("://")
+        && let Some((_, host)) = rest.rsplit_once('@')
+    {
+        return format!("{scheme}://***@{host}");
+    }
+    text.to_owned()
 }
 
 fn suggestion(similar_key: Option<&str>) -> String {

@@ -33,8 +33,9 @@ pub struct PolicyFileError {
 enum Cause {
     #[error(transparent)]
     Read(#[from] io::Error),
-    #[error(transparent)]
-    Yaml(#[from] Box<serde_saphyr::Error>),
+    /// The parser's own message gives advice on its API.
+    #[error("{}", .0.render_with_formatter(&serde_saphyr::UserMessageFormatter))]
+    Yaml(Box<serde_saphyr::Error>),
     #[error(transparent)]
     Policy(#[from] PolicyError),
 }
@@ -158,7 +159,9 @@ pub fn parse(path: &Path, content: &[u8]) -> Result<PolicySet, PolicyFileError> 
 fn decode(path: &Path, content: &[u8]) -> Result<PolicySet, Cause> {
     let extension = path.extension().and_then(OsStr::to_str).map(str::to_ascii_lowercase);
     let document: PolicyDocument<FileTtl> = match extension.as_deref() {
-        Some("yaml" | "yml") => serde_saphyr::from_slice_with_options(content, yaml_options()).map_err(Box::new)?,
+        Some("yaml" | "yml") => {
+            serde_saphyr::from_slice_with_options(content, yaml_options()).map_err(|error| Cause::Yaml(error.into()))?
+        }
         _ => serde_json::from_slice(content).map_err(PolicyError::from)?,
     };
     Ok(document.into_set_strictly()?)
@@ -285,6 +288,7 @@ mod tests {
         ] {
             let error = parse(Path::new("p.yaml"), wrong.as_bytes()).unwrap_err().to_string();
             assert!(error.starts_with("p.yaml: "), "{wrong}: {error}");
+            assert!(!["Options", "from_str", "\n"].iter().any(|text| error.contains(text)), "{wrong}: {error}");
         }
     }
 

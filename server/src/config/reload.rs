@@ -175,13 +175,9 @@ fn check_files_for_restart(wanted: &Config, needs_restart: &[&SettingSpec]) -> a
     Ok(())
 }
 
-/// Flattens an error to one line for the log and the status, without the excerpt that the TOML parser draws. The source
-/// is dropped, because printing the chain would bring the excerpt back.
+/// Flattens an error to one line for the log and the status.
 fn one_line(error: ConfigError) -> anyhow::Error {
-    let is_excerpt = |line: &str| line.trim_start_matches(|c: char| c.is_ascii_digit() || c == ' ').starts_with('|');
-    let text = error.to_string();
-    let lines: Vec<&str> = text.lines().filter(|line| !is_excerpt(line)).collect();
-    anyhow!(lines.join("; "))
+    anyhow!(error.to_string().replace('\n', "; "))
 }
 
 #[cfg(test)]

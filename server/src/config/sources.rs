@@ -87,7 +87,9 @@ fn merge_setting(
         let source = Source::File(file.path.to_owned());
         return match text_of(value) {
             Some(text) => Ok(RawSetting { text, source }),
-            None => Err(Problem::new(spec.key, &format!("must be a plain value, not a table ({source})"))),
+            None => {
+                Err(Problem::new(spec.key, &format!("must be a plain value; a date or a time needs quotes ({source})")))
+            }
         };
     }
     Ok(RawSetting { text: (spec.default)(), source: Source::Default })
@@ -101,7 +103,11 @@ struct ParsedFile<'a> {
 /// Parses the TOML file, and rejects keys that aren't in `specs`.
 fn parse_file<'a>(specs: &[&SettingSpec], file: FileText<'a>) -> Result<ParsedFile<'a>, ConfigError> {
     let FileText { path, content } = file;
-    let table: Table = toml::from_str(content).map_err(|source| ConfigError::Syntax { path: path.into(), source })?;
+    let table: Table = toml::from_str(content).map_err(|error| {
+        let offset = error.span().map_or(0, |span| span.start);
+        let line = 1 + content.bytes().take(offset).filter(|byte| *byte == b'\n').count();
+        ConfigError::Syntax { path: path.into(), line, message: error.message().to_owned() }
+    })?;
     let mut problems = Vec::new();
     for (key, value) in &table {
         if specs.iter().any(|spec| spec.key == key) {

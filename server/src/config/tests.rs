@@ -256,3 +256,15 @@ fn help_lists_the_flags_and_variables_of_all_settings() {
     assert!(args("--no-such-flag").is_err());
     assert_eq!(Overrides::default().flags.len(), 0);
 }
+
+#[test]
+fn errors_quote_no_secret() {
+    for (content, expected) in [
+        ("# tokens\r\nSECRET acme", "invalid TOML in line 2: "),
+        ("otlp_endpoint = http://user:SECRET@127.0.0.1:1", "invalid TOML in line 1: "),
+        ("otlp_endpoint = 'htp://user:SECRET@127.0.0.1:1'", "htp://***@127.0.0.1:1"),
+    ] {
+        let error = with_file("", content).unwrap_err().to_string();
+        assert!(error.contains(expected) && !error.contains("SECRET"), "{error}");
+    }
+}

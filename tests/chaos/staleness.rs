@@ -9,7 +9,7 @@ use prefixd_harness::options::seeded_rng;
 use prefixd_harness::retry::retry_unprocessed;
 use prefixd_proto::inferencecache::StreamMetricsRequest;
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tonic::Code;
 use tonic::transport::Endpoint;
 
@@ -50,9 +50,11 @@ async fn an_empty_node_without_its_peers_refuses_writes() {
     let mut cluster = Cluster::new(3, &["--propose-timeout=1s"]);
     cluster.nodes[0].start();
     let is_refused = async || {
-        let report = cluster.nodes[0].client().report_cache_state(tokio_stream::once(update("a", 100))).await;
-        match report {
-            Err(error) if error.message().contains("no cluster yet; use another node") => Ok(()),
+        let mut client = cluster.nodes[0].client();
+        let report = client.report_cache_state(tokio_stream::once(update("a", 100)));
+        // A write that isn't refused fails with the same message, but only after its timeout.
+        match tokio::time::timeout(Duration::from_millis(500), report).await {
+            Ok(Err(error)) if error.message().contains("belongs to no cluster yet") => Ok(()),
             other => Err(format!("{other:?}")),
         }
     };

@@ -132,8 +132,10 @@ fn prepare_process(command: &Command) {
     if !matches!(command, Command::Generate(_)) {
         rustix::process::umask(Mode::RWXG | Mode::RWXO);
     }
-    if matches!(command, Command::Serve(_)) {
-        prefixd_allocator::shorten_purge_delay();
+    match command {
+        Command::Serve(_) => prefixd_allocator::shorten_purge_delay(),
+        Command::Sidecar(_) => prefixd_allocator::purge_large_buffers_at_once(),
+        _ => {}
     }
 }
 

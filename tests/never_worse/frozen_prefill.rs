@@ -42,8 +42,7 @@ impl FrozenPrefill {
                 received.push((number, step));
             }
         }
-        let expected_seconds = MAX_OVERESTIMATE * longest_prompt as f64 / f64::from(PREFILL_RATE);
-        let max_wait = Duration::from_secs_f64(PREFILL_FACTOR * expected_seconds) + CONFIRMATION;
+        let max_wait = max_wait(longest_prompt);
         (max_wait > PATIENCE).then_some(Self { max_wait, received })
     }
 
@@ -68,6 +67,12 @@ impl FrozenPrefill {
         }
         Err(format!("no retry within {:?} after a frozen prefill engine", self.max_wait))
     }
+}
+
+/// Returns the longest time until a retry, if the frozen engine's longest prompt has this number of tokens.
+pub fn max_wait(tokens: usize) -> Duration {
+    let expected_seconds = MAX_OVERESTIMATE * tokens as f64 / f64::from(PREFILL_RATE);
+    Duration::from_secs_f64(PREFILL_FACTOR * expected_seconds) + CONFIRMATION
 }
 
 /// Returns the number of the request to whose first attempt a step belongs.

@@ -1,6 +1,7 @@
 //! Fixed sequences in virtual time, for combinations of features that random rounds rarely reach.
 
 use super::fleet::{self, Engine};
+use super::frozen_prefill;
 use super::outcome::Call;
 use super::plan::EnginePlan;
 use super::requests::{Clients, MODEL};
@@ -24,23 +25,30 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 const SECOND: Duration = Duration::from_secs(1);
 const PREFILL_RATE: u32 = 2_000;
 
-/// One node and its engines.
+/// One node, its peers and its engines.
 struct Site {
     node: Node,
+    peers: Vec<Node>,
     engines: Vec<Engine>,
 }
 
 impl Site {
-    /// Starts an engine for each prefix of an entry in `--engines`.
+    /// Starts one node, and an engine for each prefix of an entry in `--engines`.
     async fn start(roles: [&str; 2], behaviors: [Behavior; 2], admission: AdmissionConfig) -> Self {
+        Self::with_nodes(1, roles, behaviors, admission).await
+    }
+
+    /// The same with this number of nodes.
+    async fn with_nodes(nodes: u8, roles: [&str; 2], behaviors: [Behavior; 2], admission: AdmissionConfig) -> Self {
         let cluster = Cluster::default();
         let plan = |behavior| EnginePlan { behavior, profile: Profile::from_rates(40_000, PREFILL_RATE, 25) };
         let engines = fleet::simulate(&behaviors.map(plan), &cluster, 0);
         let entries: Vec<String> =
             roles.iter().zip(&engines).map(|(role, engine)| format!("{role}{}", engine.addr)).collect();
-        let node = cluster.start_nodes(1, &entries.join(",").parse().unwrap(), &admission).await.remove(0);
+        let mut peers = cluster.start_nodes(nodes, &entries.join(",").parse().unwrap(), &admission).await;
+        let node = peers.remove(0);
         sleep(3 * SECOND).await;
-        Self { node, engines }
+        Self { node, peers, engines }
     }
 
     /// Starts two engines that are busy for 13 s, and sends the requests 4 and 5, which the proxy holds.
@@ -62,11 +70,7 @@ impl Site {
 
     /// Sends a new prompt whose prefill takes this many seconds.
     fn send(&self, id: u64, seconds: u32) -> Call {
-        let mut request = Clients::new(id, 0).next_request();
-        request.turns = vec![random_text(&mut StdRng::seed_from_u64(id), (seconds * PREFILL_RATE) as usize)];
-        request.is_stream = true;
-        let proxy = self.node.addr.into();
-        tokio::spawn(async move { request.send(&proxy, &id.to_string()).await })
+        send_through(&self.node, id, seconds)
     }
 
     /// Starts two engines with a backlog of requests, whose clients leave after more than a minute.
@@ -116,6 +120,15 @@ impl Site {
         let records = self.node.router.journal().latest(usize::MAX);
         RequestRecord::clone(records.iter().find(|record| record.id == id.to_string()).unwrap())
     }
+}
+
+/// Like [`Site::send`], through any node.
+fn send_through(node: &Node, id: u64, seconds: u32) -> Call {
+    let mut request = Clients::new(id, 0).next_request();
+    request.turns = vec![random_text(&mut StdRng::seed_from_u64(id), (seconds * PREFILL_RATE) as usize)];
+    request.is_stream = true;
+    let proxy = node.addr.into();
+    tokio::spawn(async move { request.send(&proxy, &id.to_string()).await })
 }
 
 /// The settings of a queue that expects several priorities, and therefore holds a backlog.
@@ -269,6 +282,28 @@ fn a_separate_prefill_that_blocks_health_checks_is_not_cancelled() {
         finish([site.send(0, 18)]).await;
         let record = site.record(0);
         assert!(record.attempts == 1 && record.prefill_engine.is_some(), "{record:?}");
+    });
+}
+
+#[test]
+fn the_wait_behind_a_prompt_of_another_node_does_not_delay_the_retry_after_a_freeze() {
+    run(async |has_events| {
+        let behavior = Behavior { has_events, connector: Some(Connector::Nixl), ..Behavior::default() };
+        let behaviors = [behavior.clone(), behavior];
+        let site = Site::with_nodes(3, ["prefill=", "decode="], behaviors, AdmissionConfig::default()).await;
+        finish([site.send(3, 1)]).await;
+        let ahead = send_through(&site.peers[0], 0, 8);
+        sleep(2 * SECOND).await;
+        finish([site.send(1, 1), ahead]).await;
+        let delayed = site.record(1);
+        assert!(delayed.prefill_us > 6_000_000, "the prompt hasn't waited: {delayed:?}");
+
+        site.engines[0].control.set_fault(Some(Fault::Frozen));
+        finish([site.send(2, 6)]).await;
+        let retried = site.record(2);
+        let documented_wait = frozen_prefill::max_wait(retried.prompt_tokens.unwrap() as usize);
+        assert_eq!(retried.attempts, 2, "{retried:?}");
+        assert!(Duration::from_micros(retried.retry_us) <= documented_wait, "{retried:?}");
     });
 }
 

@@ -87,9 +87,12 @@ fn the_proxy_is_never_worse_than_round_robin() {
 
 #[test]
 fn a_long_prompt_on_a_frozen_prefill_engine_is_retried_within_the_documented_time() {
-    let report = play(1_606_099_177);
-    assert!(report.has_waited_for_frozen_prefill, "the seed no longer has this situation:\n{}", report.outcomes);
-    assert!(report.problems.is_empty(), "{:?}\n{}", report.problems, report.outcomes);
+    // With the second seed, the network delays the short prompts that the node times.
+    for seed in [1_606_099_177, 148_844_811] {
+        let report = play(seed);
+        assert!(report.has_waited_for_frozen_prefill, "seed {seed} no longer has this situation:\n{}", report.outcomes);
+        assert!(report.problems.is_empty(), "seed {seed}: {:?}\n{}", report.problems, report.outcomes);
+    }
 }
 
 #[test]

@@ -46,6 +46,8 @@ const UNKNOWN_TIME_PER_TOKEN_ON_CPUS: Duration = Duration::from_millis(50);
 /// Factor by which a prefill may be slower than the measured prefills, and the minimum tokens of a measured prefill.
 const TOKEN_TIME_MARGIN: u32 = 4;
 const MIN_TIMED_TOKENS: u32 = 256;
+/// Time that the network and the engine's scheduler may add to a prefill of any length.
+const MAX_JITTER: Duration = Duration::from_millis(250);
 /// Longest silence that a prefill explains.
 const MAX_PREFILL: Duration = Duration::from_secs(200);
 /// Thresholds for a long silence: if the engine answers nothing at all, if its metrics show that it computes nothing,
@@ -157,6 +159,15 @@ pub(crate) struct Activity {
 pub(crate) struct Caller {
     pub(crate) authorization: Option<Arc<str>>,
     pub(crate) model: Option<Arc<str>>,
+}
+
+/// The work that the time until a request's first token includes.
+#[derive(Copy, Clone, Debug)]
+pub(crate) struct TimedPrefill {
+    /// Uncached tokens of the request.
+    pub(crate) tokens: u32,
+    /// Uncached tokens of other nodes' prompts, of which any part may have been left when the request was sent.
+    pub(crate) tokens_ahead: u32,
 }
 
 /// Evidence about one engine.
@@ -309,13 +320,21 @@ impl Health {
         self.stop_waiting_if_idle();
     }
 
-    /// Records how long the engine took for the uncached tokens of a prompt that didn't wait for others.
-    pub(crate) fn record_prefill(&mut self, tokens: u32, took: Duration) {
-        if tokens >= MIN_TIMED_TOKENS {
-            let sample = took / tokens;
-            let earlier = self.time_per_token.unwrap_or(sample);
-            self.time_per_token = Some(sample.max((earlier * 7 + sample) / 8));
+    /// Records how long the engine took for a prefill. The estimate rises at once as far as neither jitter nor a wait
+    /// for other prompts explains the time. Otherwise it is a moving average.
+    pub(crate) fn record_prefill(&mut self, prefill: TimedPrefill, took: Duration) {
+        if prefill.tokens < MIN_TIMED_TOKENS {
+            return;
         }
+        let all_tokens = prefill.tokens.saturating_add(prefill.tokens_ahead);
+        let with_full_wait = took / all_tokens;
+        let without_wait = took / prefill.tokens;
+        let earlier = self.time_per_token.unwrap_or(without_wait);
+        // The sample is the possible time that is closest to the estimate.
+        let sample = earlier.clamp(with_full_wait, without_wait);
+        let average = (earlier * 7 + sample) / 8;
+        let least_possible = took.saturating_sub(MAX_JITTER) / all_tokens;
+        self.time_per_token = Some(average.max(least_possible));
     }
 
     /// Records a request that got an internal error, or no response.

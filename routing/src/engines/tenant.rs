@@ -164,6 +164,11 @@ impl Tenant {
         self.ledger.lock().engine_queue(now_us, &replica.key, replica.slots)
     }
 
+    /// See [`Ledger::tokens_ahead`].
+    pub(crate) fn tokens_ahead(&self, replica: &Replica, id: RequestId) -> u32 {
+        self.ledger.lock().tokens_ahead(&replica.key, id)
+    }
+
     /// See [`Ledger::update`].
     pub(crate) fn update(&self, id: RequestId, progress: &Progress) {
         self.ledger.lock().update((self.index)().now_us, id, progress);

@@ -18,6 +18,7 @@ pub use restart::AffinityRevision;
 pub(crate) use state::LiveState;
 
 use crate::engines::engine::Engine;
+use crate::engines::pool::Replica;
 use crate::engines::responses::is_id;
 use crate::engines::tenant::Tenant;
 use crate::metrics::{Chooser, RouterMetrics};
@@ -70,6 +71,11 @@ impl Assigned {
     /// True if the gateway reports the progress to another node, at which it has repeated its call.
     pub(crate) fn is_taken_over(&self) -> bool {
         self.id.origin == self.state.origin && self.tenant.repeats.lock().is_taken_over(self.id)
+    }
+
+    /// The most tokens of other prompts for which the request may wait on this replica.
+    pub(crate) fn tokens_ahead(&self, replica: &Replica) -> u32 {
+        self.tenant.tokens_ahead(replica, self.id)
     }
 
     /// Records on all nodes that a client has made a stored response.

@@ -236,6 +236,19 @@ impl Ledger {
         longest
     }
 
+    /// The most tokens that a replica may compute for other requests in flight before it answers `id`.
+    pub(crate) fn tokens_ahead(&self, replica: &str, id: RequestId) -> u32 {
+        let Some(replica) = self.replicas.get(replica) else { return 0 };
+        let mut tokens: u32 = 0;
+        for prompt in replica.unanswered_prompts() {
+            // An overdue prompt remains after its request has expired.
+            if prompt.id() != id && self.requests.contains_key(&prompt.id()) {
+                tokens = tokens.saturating_add(prompt.max_prefill_tokens());
+            }
+        }
+        tokens
+    }
+
     /// Records the newest load of a replica. Duplicates are ignored.
     pub fn report(&mut self, replica: &Arc<str>, report: LoadReport) {
         self.replica(replica).report(report);

@@ -79,7 +79,7 @@ impl Queued {
     }
 
     /// The most tokens that the replica may have to compute for the prompt.
-    fn max_prefill_tokens(&self) -> u32 {
+    pub(super) fn max_prefill_tokens(&self) -> u32 {
         let request = &self.assignment.request;
         // After a failed pull, the replica may compute the whole prompt.
         let counted = if self.assignment.pulls { request.tokens } else { self.assignment.uncached };
@@ -280,9 +280,9 @@ impl ReplicaWork {
         self.position(id).is_some()
     }
 
-    /// Number of prompts that are queued or overdue, and not lost.
-    pub(super) fn unanswered_prompts(&self) -> usize {
-        self.queue.len() + self.overdue.iter().filter(|queued| !queued.is_lost).count()
+    /// The prompts that are queued or overdue, and not lost.
+    pub(super) fn unanswered_prompts(&self) -> impl Iterator<Item = &Queued> {
+        self.queue.iter().chain(self.overdue.iter().filter(|queued| !queued.is_lost))
     }
 
     /// Uncached tokens of the longest prompt that the replica may be computing: the first queued prompt, or an overdue

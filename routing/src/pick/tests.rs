@@ -351,6 +351,18 @@ fn the_first_token_shows_the_token_time_of_a_replica_without_a_sidecar() {
 }
 
 #[test]
+fn only_prompts_in_flight_are_ahead_of_a_request() {
+    let mut pool = Pool::new(1);
+    pool.fleet.sidecars = 0;
+    let first = pool.pick(&blocks(0, 1, 100));
+    pool.pick(&blocks(0, 2, 10));
+    assert_eq!(pool.ledger.tokens_ahead(&pool.fleet.names[0], pool.last), first.uncached);
+    // Nobody reports the end of these requests, so they expire.
+    pool.wait(15 * SECOND);
+    assert_eq!(pool.ledger.tokens_ahead(&pool.fleet.names[0], pool.last), 0);
+}
+
+#[test]
 fn sent_blocks_count_as_cached_for_a_while() {
     let mut pool = Pool::new(4);
     let chat = blocks(0, 1, 96);

@@ -3,7 +3,7 @@
 
 use crate::engines::engine::{Engine, Serves};
 use crate::engines::failures::Blame;
-use crate::engines::health::Caller;
+use crate::engines::health::{Caller, TimedPrefill};
 use crate::identify::{Identifier, Placed};
 use crate::live::Assigned;
 use crate::metrics::RouterMetrics;
@@ -50,8 +50,8 @@ pub(crate) struct Ticket {
     is_open: bool,
     /// Its number in the engine's slot queue, while it is open on an engine with slots.
     pub(crate) queue_number: Option<u64>,
-    /// Uncached tokens, if the engine had no other request of this node, so that their prefill can be timed.
-    timed_tokens: Option<u32>,
+    /// Set if the engine had no other request of this node, so that the prefill can be timed.
+    timed_prefill: Option<TimedPrefill>,
     /// Where the prompt was recorded to be. That is tentative until the first token.
     placements: Option<Placed>,
     decoder_placements: Option<Placed>,
@@ -88,6 +88,10 @@ impl Router {
         let sent_at = Instant::now();
         let is_alone = summary.is_inference && engine.health().open_request(&caller, sent_at);
         let is_timed = is_alone && route.pull().is_none();
+        let timed_prefill = is_timed.then(|| TimedPrefill {
+            tokens: route.prompt_tokens.saturating_sub(route.cached_tokens),
+            tokens_ahead: route.assigned.tokens_ahead(first),
+        });
         let needs_slot = summary.is_inference && route.replica.slots > 0;
         let queue_number = needs_slot.then(|| engine.slot_queue.lock().push());
         route.assigned.update(&Progress::Tracked);
@@ -102,7 +106,7 @@ impl Router {
             is_inference: summary.is_inference,
             is_open: summary.is_inference,
             queue_number,
-            timed_tokens: is_timed.then(|| route.prompt_tokens.saturating_sub(route.cached_tokens)),
+            timed_prefill,
             placements: route.placements.take(),
             decoder_placements: route.decoder_placements.take(),
             has_separate_prefill: observer == Observer::Proxy && route.prefill().is_some(),
@@ -120,8 +124,8 @@ impl Ticket {
     pub(crate) fn end_prefill(&mut self) {
         let now = Instant::now();
         self.assigned.update(&Progress::FirstToken);
-        if let Some(tokens) = self.timed_tokens.take() {
-            self.engine.health().record_prefill(tokens, now - self.sent_at);
+        if let Some(prefill) = self.timed_prefill.take() {
+            self.engine.health().record_prefill(prefill, now - self.sent_at);
         }
         self.engine.record_success(now);
         self.placements = None;
@@ -217,8 +221,8 @@ impl Ticket {
         }
         self.state = State::Answered;
         self.assigned.update(&Progress::FirstToken);
-        if let Some(tokens) = self.timed_tokens {
-            self.engine.health().record_prefill(tokens, self.sent_at.elapsed());
+        if let Some(prefill) = self.timed_prefill {
+            self.engine.health().record_prefill(prefill, self.sent_at.elapsed());
         }
         self.record_success();
     }

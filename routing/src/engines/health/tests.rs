@@ -4,6 +4,10 @@ use super::*;
 /// Metrics of an engine that has requests and computes nothing.
 const STUCK: Activity = Activity { has_advanced: false, counts_tokens: true, has_work: true };
 
+fn alone(tokens: u32) -> TimedPrefill {
+    TimedPrefill { tokens, tokens_ahead: 0 }
+}
+
 /// A healthy engine in virtual time.
 struct Watched {
     health: Health,
@@ -148,7 +152,7 @@ fn a_busy_engine_is_healthy() {
         }
     }
     let mut slow = Watched::with_request();
-    slow.health.record_prefill(1_000, Duration::from_secs(5));
+    slow.health.record_prefill(alone(1_000), Duration::from_secs(5));
     slow.pass(60, 4_000, Some(STUCK), None);
     assert_eq!(slow.verdict(), (Healthy, Silence::Short));
 }
@@ -288,9 +292,27 @@ fn other_clients_do_not_replace_the_key_that_made_an_engine_suspect() {
 #[test]
 fn the_prefill_time_rises_at_once_and_falls_slowly() {
     let mut health = Health::default();
-    for (measured, expected) in [(2, 2), (9, 9), (1, 8)] {
-        health.record_prefill(1_000, Duration::from_secs(measured));
+    for (measured_ms, expected) in [(2_000, 2), (9_250, 9), (1_000, 8)] {
+        health.record_prefill(alone(1_000), Duration::from_millis(measured_ms));
         assert_eq!(health.time_to_compute(1_000), Duration::from_secs(expected));
+    }
+}
+
+#[test]
+fn the_jitter_of_a_short_prompt_hardly_changes_the_time_of_a_long_one() {
+    let mut health = Health::default();
+    health.record_prefill(alone(20_000), Duration::from_secs(10));
+    health.record_prefill(alone(400), Duration::from_millis(200 + 160));
+    assert_eq!(health.time_to_compute(20_000), Duration::from_secs(11));
+}
+
+#[test]
+fn a_prefill_that_may_have_waited_gives_the_first_estimate_and_corrects_an_impossible_one() {
+    let mut health = Health::default();
+    let behind_others = TimedPrefill { tokens: 1_000, tokens_ahead: 4_000 };
+    for (measured_ms, expected_ms) in [(3_000, 3_000), (15_000, 3_000), (50_250, 10_000), (2_000, 9_000)] {
+        health.record_prefill(behind_others, Duration::from_millis(measured_ms));
+        assert_eq!(health.time_to_compute(1_000), Duration::from_millis(expected_ms), "after {measured_ms} ms");
     }
 }
 

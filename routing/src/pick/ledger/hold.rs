@@ -317,7 +317,7 @@ impl Ledger {
             let is_busy = replica.capacity.was_last_limited();
             let limit = if is_busy { BUSY_PREFILL_PROMPTS } else { MAX_PREFILL_PROMPTS };
             has_prefill_replica = true;
-            free_prompts += limit.saturating_sub(replica.unanswered_prompts());
+            free_prompts += limit.saturating_sub(replica.unanswered_prompts().count());
         }
         if has_prefill_replica { free_prompts as f64 } else { f64::INFINITY }
     }

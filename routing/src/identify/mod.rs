@@ -26,12 +26,13 @@ use crate::tokenize::{PromptTokenizer, Target};
 use blocks::BlockScheme;
 use placements::Placements;
 use prefixd_routing_protocols::live::{self, update::Kind};
-use recent_prompts::RecentPrompts;
+use recent_prompts::{RecentPrompts, Sent};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use turns::{Recognized, Turns};
+use xxhash_rust::xxh3::xxh3_128;
 
 /// Bytes of text for each token, for prompts that couldn't be tokenized.
 pub(crate) const BYTES_PER_TOKEN: usize = 4;
@@ -278,25 +279,27 @@ impl Identifier {
         self.placements.longest(scheme.scope, digests, min_bytes, now_us)
     }
 
-    /// Records that a replica gets a prompt. `is_indexed` is true if the index will show the prompt there. Returns the
-    /// placements, for [`Identifier::withdraw`].
+    /// Records that a replica gets a prompt. `known` is [`Identified::sequences`], or empty. `is_indexed` is true if the
+    /// index will show the prompt there. Returns the placements, for [`Identifier::withdraw`].
     pub(crate) fn record(
         &self,
         scheme: &BlockScheme,
         prompt: &Prompt,
+        known: &[PromptBlocks],
         replica: &Replica,
         is_indexed: bool,
         now_us: u64,
     ) -> Placed {
         let scope = scheme.scope;
-        let key = (Arc::clone(&scheme.tenant), Arc::clone(&replica.key));
         let mut placed = Placed { replica: Arc::clone(&replica.key), keys: Vec::new() };
         if replica.engine.kind().profile().keeps_only_latest_prompt {
             self.placements.record_latest(scope, &mut placed, now_us);
         }
-        for Sequence { digests, .. } in &prompt.sequences {
-            self.placements.record(scope, digests, &mut placed, now_us);
-            self.recent.record(&key, (Arc::clone(&scheme.adapter), (scope, digests.end.digest)));
+        for sequence in &prompt.sequences {
+            self.placements.record(scope, &sequence.digests, &mut placed, now_us);
+        }
+        for (sequence, known) in prompt.sequences.iter().zip(known) {
+            self.record_recent(scheme, sequence, known, replica);
         }
         let message = || Kind::Placements(placed.message());
         // Without the index, only the placements lead the next turn to the replica, and that turn may follow at once.
@@ -306,6 +309,22 @@ impl Identifier {
             self.outbox.publish("", message);
         }
         placed
+    }
+
+    /// Adds a sequence to the latest prompts of a replica. No later request needs the blocks of token ids, so they are
+    /// stored for this replica, and only until they leave its list.
+    fn record_recent(&self, scheme: &BlockScheme, sequence: &Sequence, known: &PromptBlocks, replica: &Replica) {
+        let is_token_ids = matches!(sequence.content, Content::TokenIds(_));
+        let mut key = (scheme.scope, sequence.digests.end.digest);
+        if is_token_ids {
+            key.1 ^= xxh3_128(replica.key.as_bytes());
+            self.turns.keep(key, known.clone());
+        }
+        let sent = Sent { adapter: Arc::clone(&scheme.adapter), key, is_token_ids };
+        let displaced = self.recent.record(&(Arc::clone(&scheme.tenant), Arc::clone(&replica.key)), sent);
+        if let Some(displaced) = displaced.filter(|displaced| displaced.is_token_ids) {
+            self.turns.remove(&displaced.key);
+        }
     }
 
     /// Takes back, on all nodes, the placements of a prompt that its replica has failed.
@@ -340,7 +359,7 @@ impl Identifier {
     pub(crate) fn recent_prompts(&self, tenant: &Arc<str>, replica: &Arc<str>) -> Vec<(Arc<str>, Arc<[u64]>)> {
         let prompts = self.recent.of(&(Arc::clone(tenant), Arc::clone(replica))).into_iter();
         prompts
-            .filter_map(|(adapter, key)| Some((adapter, self.turns.get(&key).filter(|known| known.is_exact)?.blocks)))
+            .filter_map(|sent| Some((sent.adapter, self.turns.get(&sent.key).filter(|known| known.is_exact)?.blocks)))
             .collect()
     }
 }
@@ -349,7 +368,8 @@ fn read_digest(bytes: &[u8]) -> Option<Digest> {
     bytes.try_into().ok().map(Digest::from_be_bytes)
 }
 
-/// Hashes and remembers the first sequences of a prompt. The length of the others is estimated from theirs.
+/// Hashes the first sequences of a prompt, and remembers those that were tokenized. The length of the others is
+/// estimated from theirs.
 fn remember(turns: &Turns, scope: u64, scheme: &BlockScheme, prompt: &Prompt, tokens: Vec<Tokens>) -> Identified {
     let mut sequences = Vec::new();
     let mut bytes = 0;
@@ -359,7 +379,10 @@ fn remember(turns: &Turns, scope: u64, scheme: &BlockScheme, prompt: &Prompt, to
         let known = PromptBlocks::of_tokens(tokens, scheme, &prompt.cache_salt, sequence.digests.end.bytes);
         bytes += sequence.digests.end.bytes;
         count += known.tokens as usize;
-        let unchanged_tokens = turns.insert(scope, prompt, sequence, tokens, known.clone(), scheme.block_tokens);
+        let unchanged_tokens = match sequence.content {
+            Content::TokenIds(_) => None,
+            _ => turns.insert(scope, prompt, sequence, tokens, known.clone(), scheme.block_tokens),
+        };
         if prompt.sequences.len() == 1 && known.is_exact && known.is_complete {
             tokenized = Some(Tokenized { tokens: known.tokens, unchanged_tokens });
         }

@@ -102,9 +102,19 @@ impl Turns {
         Self { turns, tails: Recent::new(MAX_TAILS), system_prompts: SystemPrompts::new(system_prompt_bytes), outbox }
     }
 
-    /// Looks up the sequence with this [`last_key`].
+    /// Looks up the sequence with this [`last_key`], or with a key of [`Turns::keep`].
     pub(super) fn get(&self, key: &Key) -> Option<PromptBlocks> {
         self.turns.get(key).map(|turn| turn.known.clone())
+    }
+
+    /// Stores blocks only for [`Turns::get`]. They count towards the same memory as the turns.
+    pub(super) fn keep(&self, key: Key, known: PromptBlocks) {
+        self.turns.insert(key, Arc::new(Turn { whole: key.1, known, last_ids: None, is_continuable: false }));
+    }
+
+    /// Removes the blocks of [`Turns::keep`].
+    pub(super) fn remove(&self, key: &Key) {
+        self.turns.remove(key);
     }
 
     /// Looks up a sequence without tokenizing it.

@@ -168,7 +168,7 @@ impl Router {
         let request = resolved.request;
         let IdentifiedPrompt { prompt, first, first_blocks, scheme, found, .. } = identified;
         let is_indexed = first_blocks.is_covered_by_index() && !selection.is_estimate;
-        let place_on = |replica| self.identifier.record(&scheme, prompt, replica, is_indexed, now_us);
+        let place_on = |replica| self.identifier.record(&scheme, prompt, &found.sequences, replica, is_indexed, now_us);
         let will_be_sent = !request.is_dry_run;
         let has_decoder = selection.plan.prefill().is_some();
         let decoder_placements = (will_be_sent && has_decoder).then(|| place_on(&selection.replica));

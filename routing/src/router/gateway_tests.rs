@@ -94,6 +94,10 @@ fn request<'a>(tenant: &'a str, body: &'a RequestBody, names: &'a EngineNames<'a
 
 impl Site {
     fn new(may_contact_engines: bool) -> Self {
+        Self::with_memory(may_contact_engines, 1 << 30)
+    }
+
+    fn with_memory(may_contact_engines: bool, node_bytes: u64) -> Self {
         let index = Index::new(0);
         let view = Arc::new(index.view());
         let started = Instant::now();
@@ -117,7 +121,7 @@ impl Site {
             separates_tenants: true,
             trusts_clients: false,
             has_proxy: false,
-            memory: MemoryLimits::new(1 << 30),
+            memory: MemoryLimits::new(node_bytes),
             key: Arc::new(|| None),
             replica_timeout: 3_600 * SECOND,
         };
@@ -279,6 +283,33 @@ async fn the_registration_describes_an_engine_that_is_not_contacted() {
     assert_eq!(site.route(&json!({"model": "sql", "prompt": tokens(1)})).await.cached_tokens, 0);
     assert_eq!(site.chosen().await, "a b0 b1");
     assert_eq!(site.router.findings(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn token_ids_take_memory_only_while_they_are_among_the_latest_prompts_of_an_engine() {
+    // The table of turns has room for about 270 of these prompts.
+    let mut site = Site::with_memory(false, 4 << 20);
+    for name in ["quiet", "busy"] {
+        site.register("t", name, &format!("http://{name}.invalid:8000"));
+    }
+    let send = async |engine, seed| {
+        let mut route = site.route_in("t", &completion(seed), &[], &[engine]).await.unwrap();
+        site.router.ticket(&mut route, None, Observer::Gateway).complete();
+    };
+    let latest = |engine| {
+        let prompts = site.router.recent_prompts(&replica_id("t", engine));
+        prompts.iter().map(|(_, blocks)| blocks.to_vec()).collect::<Vec<_>>()
+    };
+    let blocks = |seed| fingerprint::chain(&tokens(seed), BLOCK_TOKENS as usize).collect::<Vec<_>>();
+
+    // Both engines get the first prompt. The last prompt repeats the one that it displaces.
+    send("quiet", 0).await;
+    let seeds: Vec<u32> = (0..500).chain([436]).collect();
+    for seed in &seeds {
+        send("busy", *seed).await;
+    }
+    assert_eq!(latest("busy"), seeds.iter().rev().take(64).map(|seed| blocks(*seed)).collect::<Vec<_>>());
+    assert_eq!(latest("quiet"), [blocks(0)]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -270,7 +270,7 @@ impl Router {
         let selection = candidates.selection(&sequences, request, &described, chosen)?;
         if let Some(prompt) = &prompt {
             for replica in [&selection.replica].into_iter().chain(selection.plan.prefill()) {
-                self.identifier.record(&scheme, prompt, replica, false, index.now_us);
+                self.identifier.record(&scheme, prompt, &[], replica, false, index.now_us);
             }
         }
         Ok(Route::new(selection, RequestSummary::default(), None, PromptRecords::default()))

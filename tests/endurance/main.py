@@ -67,8 +67,13 @@ class Run:
         small_engines += [self.contract_engine(number) for number in range(3)]
         stall_clock = StallClock()
         self.spawn(stall_clock.run())
-        large = Gateway(self.cluster.client("lookup", LARGE_TENANT), large_engines, stall_clock, turn_blocks=500)
-        small = Gateway(self.cluster.client("lookup", SMALL_TENANT), small_engines, stall_clock, turn_blocks=6)
+        first_node = f"{self.cluster.nodes[0].host}:9090"
+        large_client = self.cluster.client("lookup", LARGE_TENANT)
+        small_client = self.cluster.client("lookup", SMALL_TENANT)
+        # A node keeps the latest prompts for which it has chosen, so the measured node gets all the long ones.
+        large_choose_client = self.cluster.client("lookup", LARGE_TENANT, first_node)
+        large = Gateway(large_client, large_choose_client, large_engines, stall_clock, turn_blocks=500)
+        small = Gateway(small_client, small_client, small_engines, stall_clock, turn_blocks=6)
         self.gateways = [large, small]
         for gateway in self.gateways:
             await start_warm_engines(gateway)
@@ -80,7 +85,7 @@ class Run:
         self.watcher = Watcher(self.cluster.client("lookup", SMALL_TENANT))
         self.spawn(self.watcher.watch())
         # A node needs more memory while it has a watcher, so the measured node always has one.
-        first_node_client = self.cluster.client("lookup", SMALL_TENANT, f"{self.cluster.nodes[0].host}:9090")
+        first_node_client = self.cluster.client("lookup", SMALL_TENANT, first_node)
         self.spawn(Watcher(first_node_client).watch())
         self.durable_reports = DurableReports(self.cluster.client("report", SMALL_TENANT))
         self.spawn(self.durable_reports.report_continuously())

@@ -93,6 +93,17 @@ impl<K: Eq + Hash, V: Clone> Recent<K, V> {
         self.shard(key).lock().remove(key)
     }
 
+    /// Removes the least recently used entries in the shard of `key` while they have expired. It removes at most two,
+    /// so that a call for each insertion lets the table shrink. `has_expired` must not use the table.
+    pub(crate) fn remove_expired(&self, key: &K, has_expired: impl Fn(&V) -> bool) {
+        let mut shard = self.shard(key).lock();
+        for _ in 0..2 {
+            if shard.entries.peek_lru().is_some_and(|(_, value)| has_expired(value)) {
+                shard.remove_oldest();
+            }
+        }
+    }
+
     /// Returns copies of all entries, without marking them as used. Copies one shard at a time, starting with its least
     /// recently used entry. No lock is held between two calls of `next`.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (K, V)>
@@ -121,10 +132,14 @@ impl<K: Eq + Hash, V> Shard<K, V> {
         if let Some(replaced) = self.entries.put(key, value) {
             self.weight -= (self.weigh)(&replaced);
         }
-        while self.weight > self.max_weight
-            && let Some((_, evicted)) = self.entries.pop_lru()
-        {
-            self.weight -= (self.weigh)(&evicted);
+        while self.weight > self.max_weight && !self.entries.is_empty() {
+            self.remove_oldest();
+        }
+    }
+
+    fn remove_oldest(&mut self) {
+        if let Some((_, oldest)) = self.entries.pop_lru() {
+            self.weight -= (self.weigh)(&oldest);
         }
     }
 

@@ -71,7 +71,7 @@ impl Placements {
     /// that other prompts may share.
     pub(super) fn record(&self, scope: u64, digests: &Digests, placed: &mut Placed, now_us: u64) {
         for (key, _) in sampled(scope, digests, 2) {
-            self.insert(key, (Arc::clone(&placed.replica), now_us));
+            self.insert(key, (Arc::clone(&placed.replica), now_us), now_us);
             placed.keys.push(key);
         }
     }
@@ -79,7 +79,7 @@ impl Placements {
     /// Records the time of a replica's latest prompt, for [`Placements::share_of_latest`].
     pub(super) fn record_latest(&self, scope: u64, placed: &mut Placed, now_us: u64) {
         let key = latest_key(scope, &placed.replica);
-        self.insert(key, (Arc::clone(&placed.replica), now_us));
+        self.insert(key, (Arc::clone(&placed.replica), now_us), now_us);
         placed.keys.push(key);
     }
 
@@ -96,7 +96,7 @@ impl Placements {
     pub(super) fn hear(&self, placement: &Placement, now_us: u64) {
         if let Some(digest) = read_digest(&placement.digest) {
             let holder = (placement.replica.as_str().into(), now_us.saturating_sub(placement.age_us));
-            self.insert((placement.scope, digest), holder);
+            self.insert((placement.scope, digest), holder, now_us);
         }
     }
 
@@ -128,7 +128,8 @@ impl Placements {
         }
     }
 
-    fn insert(&self, key: Key, holder: Holder) {
+    fn insert(&self, key: Key, holder: Holder, now_us: u64) {
+        self.0.remove_expired(&key, |holders| holders.iter().all(|(_, sent_us)| now_us > sent_us + EXPIRE_US));
         self.0.update(key, |holders| {
             let is_replaced = |(replica, sent_us): &Holder| *replica == holder.0 && *sent_us <= holder.1;
             if holders.is_none_or(|holders| holders.iter().all(is_replaced)) {
@@ -192,4 +193,25 @@ fn sampled(scope: u64, digests: &Digests, at_end: usize) -> impl Iterator<Item =
         at + at_end >= count || is_power_of_two || checkpoint.messages == Some(1)
     })
     .map(move |(_, checkpoint)| ((scope, checkpoint.digest), checkpoint.bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expired_placements_take_no_memory() {
+        let placements = Placements::new(64 << 20);
+        let per_period = 2_000;
+        let mut now_us = 0;
+        for digest in 0..5 * per_period {
+            now_us += EXPIRE_US / per_period;
+            placements.hear(&message((0, digest.into()), "a", 0), now_us);
+        }
+        let mut current = 0;
+        placements.for_each_message(now_us, |message| current += message.placements.len() as u64);
+        assert_eq!(current, per_period + 1);
+        let stored = placements.0.iter().count() as u64;
+        assert!(stored < per_period * 11 / 10, "{stored}");
+    }
 }

@@ -318,7 +318,9 @@ impl Identifier {
         let mut key = (scheme.scope, sequence.digests.end.digest);
         if is_token_ids {
             key.1 ^= xxh3_128(replica.key.as_bytes());
-            self.turns.keep(key, known.clone());
+            if known.is_exact {
+                self.turns.keep(key, known.clone());
+            }
         }
         let sent = Sent { adapter: Arc::clone(&scheme.adapter), key, is_token_ids };
         let displaced = self.recent.record(&(Arc::clone(&scheme.tenant), Arc::clone(&replica.key)), sent);

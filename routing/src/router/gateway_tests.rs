@@ -310,6 +310,10 @@ async fn token_ids_take_memory_only_while_they_are_among_the_latest_prompts_of_a
     }
     assert_eq!(latest("busy"), seeds.iter().rev().take(64).map(|seed| blocks(*seed)).collect::<Vec<_>>());
     assert_eq!(latest("quiet"), [blocks(0)]);
+
+    // The blocks of this batch are unknown, because its text can't be tokenized.
+    site.route_in("t", &json!({"model": "m", "prompt": [tokens(0), "text"]}), &[], &["quiet"]).await.unwrap();
+    assert_eq!(latest("quiet").last(), Some(&blocks(0)));
 }
 
 #[tokio::test(start_paused = true)]

@@ -71,9 +71,9 @@ class Run:
         large_client = self.cluster.client("lookup", LARGE_TENANT)
         small_client = self.cluster.client("lookup", SMALL_TENANT)
         # A node keeps the latest prompts for which it has chosen, so the measured node gets all the long ones.
-        large_first_client = self.cluster.client("lookup", LARGE_TENANT, first_node)
-        large = Gateway(large_client, large_engines, stall_clock, turn_blocks=500, preferred_client=large_first_client)
-        small = Gateway(small_client, small_engines, stall_clock, turn_blocks=6)
+        large_choose_client = self.cluster.client("lookup", LARGE_TENANT, first_node)
+        large = Gateway(large_client, large_choose_client, large_engines, stall_clock, turn_blocks=500)
+        small = Gateway(small_client, small_client, small_engines, stall_clock, turn_blocks=6)
         self.gateways = [large, small]
         for gateway in self.gateways:
             await start_warm_engines(gateway)

@@ -58,10 +58,9 @@ class StallClock:
 class Gateway:
     """Plays the conversations of one tenant. Each turn is looked up, and then computed by the conversation's engine."""
 
-    def __init__(self, client, engines, stall_clock, turn_blocks, preferred_client=None):
+    def __init__(self, client, choose_client, engines, stall_clock, turn_blocks):
         self.client = client
-        # `Choose` tries these in order. A client for one node has no other node to fail over to.
-        self.choose_clients = [preferred_client, client] if preferred_client else [client]
+        self.choose_client = choose_client
         self.engines = engines
         self.stall_clock = stall_clock
         self.turn_blocks = turn_blocks
@@ -121,12 +120,9 @@ class Gateway:
 
     async def call_choose(self, engine, tokens):
         """Like `call_lookup_route`. The request may use only this engine, so that the caches fill in the same way."""
-        for client in self.choose_clients:
-            async with client.choose(token_ids=tokens, model=MODEL, engines=[engine.name]) as request:
-                request.first_token()
-                if request.error is None:
-                    return request.cached_tokens, None
-        return request.cached_tokens, str(request.error)
+        async with self.choose_client.choose(token_ids=tokens, model=MODEL, engines=[engine.name]) as request:
+            request.first_token()
+            return request.cached_tokens, None if request.error is None else str(request.error)
 
 
 class Watcher:

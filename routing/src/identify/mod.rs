@@ -279,8 +279,9 @@ impl Identifier {
         self.placements.longest(scheme.scope, digests, min_bytes, now_us)
     }
 
-    /// Records that a replica gets a prompt. `known` is [`Identified::sequences`], or empty. `is_indexed` is true if the
-    /// index will show the prompt there. Returns the placements, for [`Identifier::withdraw`].
+    /// Records that a replica gets a prompt. `known` has the blocks of each sequence; if it is empty, the prompt isn't
+    /// added to the replica's latest prompts. `is_indexed` is true if the index will show the prompt there. Returns the
+    /// placements, for [`Identifier::withdraw`].
     pub(crate) fn record(
         &self,
         scheme: &BlockScheme,
@@ -317,15 +318,16 @@ impl Identifier {
         let is_token_ids = matches!(sequence.content, Content::TokenIds(_));
         let mut key = (scheme.scope, sequence.digests.end.digest);
         if is_token_ids {
+            // Each replica has its own entry, so that removing it doesn't affect another replica with the same prompt.
             key.1 ^= xxh3_128(replica.key.as_bytes());
             if known.is_exact {
-                self.turns.keep(key, known.clone());
+                self.turns.insert_token_ids(key, known.clone());
             }
         }
         let sent = Sent { adapter: Arc::clone(&scheme.adapter), key, is_token_ids };
         let displaced = self.recent.record(&(Arc::clone(&scheme.tenant), Arc::clone(&replica.key)), sent);
         if let Some(displaced) = displaced.filter(|displaced| displaced.is_token_ids) {
-            self.turns.remove(&displaced.key);
+            self.turns.remove_token_ids(&displaced.key);
         }
     }
 

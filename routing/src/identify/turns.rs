@@ -102,18 +102,19 @@ impl Turns {
         Self { turns, tails: Recent::new(MAX_TAILS), system_prompts: SystemPrompts::new(system_prompt_bytes), outbox }
     }
 
-    /// Looks up the sequence with this [`last_key`], or with a key of [`Turns::keep`].
+    /// Looks up the sequence with this [`last_key`], or with a key of [`Turns::insert_token_ids`].
     pub(super) fn get(&self, key: &Key) -> Option<PromptBlocks> {
         self.turns.get(key).map(|turn| turn.known.clone())
     }
 
-    /// Stores blocks only for [`Turns::get`]. They count towards the same memory as the turns.
-    pub(super) fn keep(&self, key: Key, known: PromptBlocks) {
+    /// Stores the blocks of a prompt that was given as token ids. They share the memory limit of the turns, but no
+    /// later turn continues them.
+    pub(super) fn insert_token_ids(&self, key: Key, known: PromptBlocks) {
         self.turns.insert(key, Arc::new(Turn { whole: key.1, known, last_ids: None, is_continuable: false }));
     }
 
-    /// Removes the blocks of [`Turns::keep`].
-    pub(super) fn remove(&self, key: &Key) {
+    /// Removes the blocks that [`Turns::insert_token_ids`] has stored.
+    pub(super) fn remove_token_ids(&self, key: &Key) {
         self.turns.remove(key);
     }
 

@@ -316,7 +316,7 @@ impl Identifier {
     /// stored for this replica, and only until they leave its list.
     fn record_recent(&self, scheme: &BlockScheme, sequence: &Sequence, known: &PromptBlocks, replica: &Replica) {
         let is_token_ids = matches!(sequence.content, Content::TokenIds(_));
-        let mut key = (scheme.scope, sequence.digests.end.digest);
+        let mut key = turns::last_key(scheme.scope, &sequence.digests);
         if is_token_ids {
             // Each replica has its own entry, so that removing it doesn't affect another replica with the same prompt.
             key.1 ^= xxh3_128(replica.key.as_bytes());

@@ -125,6 +125,26 @@ async fn a_node_tells_a_sidecar_the_blocks_before_an_orphan() {
 }
 
 #[tokio::test]
+async fn a_chat_with_a_deferred_tool_gives_the_blocks_before_an_orphan() {
+    let stub = start_engine("m");
+    let prompt: Vec<u32> = (0..40).collect();
+    stub.set_page("/tokenize", json!({"tokens": prompt}));
+    let server = start(&[], &[]).await;
+    register(&server, engine("a", &stub.address.to_string()), &[]).await;
+    wait_condition(&server, &stub, "healthy").await;
+    let tool = json!({"type": "function", "function": {"name": "f", "defer_loading": true}});
+    let chat = json!({"model": "m", "messages": [{"role": "user", "content": "hi"}], "tools": [tool]});
+    wait_until("the exact tokens", async || route(&server, &chat).await["estimated"] == false).await;
+
+    let content_hashes = vec![fingerprint::content_hash(&prompt[12..16])];
+    let orphans = vec![Orphan { adapter_id: String::new(), content_hashes }];
+    let request = FindAncestorsRequest { tenant_id: "t".into(), model_id: "m".into(), replica_id: "a".into(), orphans };
+    let found = EngineReportsClient::new(server.channel().await).find_ancestors(request).await.unwrap().into_inner();
+    assert_eq!(found.ancestors[0].prefix_hashes, Vec::from_iter(fingerprint::chain(&prompt[..12], 4)));
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn lookups_of_a_hybrid_model_end_at_a_resume_point() {
     let server = Server::start().await;
     let (mut client, prompt): (_, Vec<u32>) = (server.client().await, (0..640).collect());

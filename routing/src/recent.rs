@@ -104,6 +104,11 @@ impl<K: Eq + Hash, V: Clone> Recent<K, V> {
         }
     }
 
+    /// True if the table has no entry.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.shards.iter().all(|shard| shard.lock().entries.is_empty())
+    }
+
     /// Returns copies of all entries, without marking them as used. Copies one shard at a time, starting with its least
     /// recently used entry. No lock is held between two calls of `next`.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (K, V)>

@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-/// Time without a request after which a tenant is no longer watched, unless it is the default tenant.
+/// Time without a request after which a tenant may no longer be watched. See [`is_idle`].
 const IDLE_LIMIT: Duration = Duration::from_secs(600);
 /// Time that a node allows for the first probe of each engine, and of all engines.
 const WAIT_PER_ENGINE: Duration = Duration::from_millis(20);
@@ -229,12 +229,17 @@ impl PoolRegistry {
             let metrics = Arc::clone(&self.metrics);
             let outbox = self.outbox.clone();
             self.runtime.spawn(async move {
-                let is_idle =
-                    || !new.is_default_tenant() && new.used_at.lock().is_some_and(|at| at.elapsed() > IDLE_LIMIT);
-                watch(Arc::clone(&new), metrics, outbox, is_idle).await;
+                watch(Arc::clone(&new), metrics, outbox, || is_idle(&new)).await;
                 tenants.write().remove(&new.name);
             });
         }
         tenant
     }
+}
+
+/// True if the node can forget a tenant. Its stored responses can be continued for as long as their engines run.
+fn is_idle(tenant: &Tenant) -> bool {
+    let is_unused = tenant.used_at.lock().is_some_and(|at| at.elapsed() > IDLE_LIMIT);
+    let needs_responses = || !tenant.responses.is_empty() && !tenant.pools().known.is_empty();
+    is_unused && !tenant.is_default_tenant() && !needs_responses()
 }

@@ -84,6 +84,11 @@ impl StoredResponses {
         }
     }
 
+    /// True if no engine and no client of a response is recorded.
+    pub(super) fn is_empty(&self) -> bool {
+        self.owners.is_empty() && self.clients.is_empty()
+    }
+
     /// Whether `client` created the response; `None` if the creator is unknown.
     pub(crate) fn is_made_by(&self, id: &str, client: ClientId) -> Option<bool> {
         match id.strip_prefix(TAGGED) {

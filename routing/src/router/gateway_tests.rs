@@ -496,6 +496,38 @@ async fn a_stored_response_is_continued_on_its_engine() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_idle_tenant_is_kept_while_it_has_stored_responses_and_engines() {
+    let mut site = Site::new(false);
+    let first = json!({"model": "m", "input": "hi"});
+    for tenant in ["owners", "clients", "neither"] {
+        site.register(tenant, "a", &format!("http://{tenant}.invalid:8000"));
+        let mut route = site.route_in(tenant, &first, &[], &[]).await.unwrap();
+        let ticket = site.router.ticket(&mut route, None, Observer::Gateway);
+        match tenant {
+            "owners" => ticket.stored_response("r"),
+            "clients" => route.assigned.assign_response("r", ClientId(1)),
+            _ => {}
+        }
+    }
+    let watched = |site: &Site| {
+        let names = site.router.pools().tenants().into_iter().map(|tenant| tenant.name.to_string());
+        names.filter(|name| name != "t").collect::<Vec<_>>()
+    };
+    sleep(700 * SECOND).await;
+    assert_eq!(watched(&site), ["clients", "owners"]);
+    let next = json!({"model": "m", "input": "more", "previous_response_id": "r"});
+    assert_eq!(site.route_in("owners", &next, &[], &[]).await.unwrap().reason, Reason::StoredResponse);
+
+    let id = replica_id("owners", "a");
+    let epoch = site.register("owners", "a", "http://owners.invalid:8000");
+    site.apply(Command::SilenceEngine(SilentEngine { id: id.clone(), epoch, sequence: 0, since_us: 0 }));
+    site.apply(Command::ClearReplicas(vec![id.clone()]));
+    assert!(site.index.view().engine(&id).is_none());
+    sleep(700 * SECOND).await;
+    assert_eq!(watched(&site), ["clients"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_continuation_waits_for_the_report_of_its_response() {
     let site = Site::with_engines(&["a", "b", "c"]);
     let mut first = site.route_in("t", &json!({"model": "m", "input": "hi"}), &[], &["b"]).await.unwrap();

@@ -72,14 +72,20 @@ pub(crate) fn check(config: &Config) -> Result<(), TooLittleMemory> {
 
 /// The tokenizers are loaded before the index, so their peak shares the memory only with the program.
 fn check_tokenizers(node_bytes: u64, configured_bytes: u64, needs: MemoryNeeds) -> Result<(), TooLittleMemory> {
-    let needed_bytes = (configured_bytes + BASE_BYTES + needs.resident_bytes).max(PROGRAM_BYTES + needs.peak_bytes);
+    let running_bytes = needed_limit(configured_bytes + BASE_BYTES + needs.resident_bytes);
+    let needed_bytes = running_bytes.max(PROGRAM_BYTES + needs.peak_bytes);
     if needed_bytes > node_bytes {
         // The default limits would take up to two thirds of any further memory.
-        let missing_bytes = (configured_bytes + BASE_BYTES + needs.resident_bytes).saturating_sub(node_bytes);
+        let missing_bytes = running_bytes.saturating_sub(node_bytes);
         let needed_mib = needed_bytes.max(node_bytes + 3 * missing_bytes).div_ceil(MIB);
         return Err(TooLittleMemory::WithTokenizers { node_mib: node_bytes / MIB, needed_mib });
     }
     Ok(())
+}
+
+/// The lowest limit with which a node that uses this much memory doesn't count as [exhausted](is_exhausted).
+fn needed_limit(used_bytes: u64) -> u64 {
+    used_bytes.saturating_mul(100) / EXHAUSTED_PERCENT
 }
 
 fn configured_bytes(config: &Config) -> u64 {
@@ -114,7 +120,7 @@ fn spare_bytes(node_bytes: u64, configured_bytes: u64) -> u64 {
 
 fn check_bytes(node_bytes: u64, configured_bytes: u64) -> Result<(), TooLittleMemory> {
     let node_mib = node_bytes / MIB;
-    let needed_bytes = configured_bytes + BASE_BYTES;
+    let needed_bytes = needed_limit(configured_bytes + BASE_BYTES);
     // If both requirements are missed, the error names the higher one.
     if needed_bytes > node_bytes.max(MIN_BYTES) {
         return Err(TooLittleMemory::ForSettings { node_mib, needed_mib: needed_bytes.div_ceil(MIB) });
@@ -136,7 +142,7 @@ pub fn is_exhausted() -> bool {
     static CACHED_LIMIT: LazyLock<u64> = LazyLock::new(node_bytes);
     let Ok(pages) = Process::myself().and_then(|process| process.statm()) else { return false };
     let used_bytes = pages.resident.saturating_sub(pages.shared) * procfs::page_size();
-    let is_near = |limit: u64| used_bytes > limit / 100 * EXHAUSTED_PERCENT;
+    let is_near = |limit: u64| needed_limit(used_bytes) > limit;
     // The cached limit saves reading the cgroup files in the common case. It may have been raised since, so confirm.
     is_near(*CACHED_LIMIT) && is_near(node_bytes())
 }
@@ -201,16 +207,23 @@ mod tests {
             let needs = MemoryNeeds { resident_bytes: resident_mib * MIB, peak_bytes: peak_mib * MIB };
             check_tokenizers(512 * MIB, 300 * MIB, needs)
         };
-        assert_eq!(check(100, 400), Ok(()));
-        assert_eq!(check(120, 400), Err(TooLittleMemory::WithTokenizers { node_mib: 512, needed_mib: 524 }));
-        assert_eq!(check(100, 500), Err(TooLittleMemory::WithTokenizers { node_mib: 512, needed_mib: 516 }));
+        assert_eq!(check(64, 400), Ok(()));
+        assert_eq!(check(72, 400), Err(TooLittleMemory::WithTokenizers { node_mib: 512, needed_mib: 536 }));
+        assert_eq!(check(64, 500), Err(TooLittleMemory::WithTokenizers { node_mib: 512, needed_mib: 516 }));
     }
 
     #[test]
     fn too_little_memory_names_the_minimum() {
-        assert_eq!(check_bytes(256 << 20, 135 << 20), Ok(()));
         assert!(check_bytes(128 << 20, 84 << 20).unwrap_err().to_string().contains("at least 256 MiB"));
-        assert!(check_bytes(512 << 20, 500 << 20).unwrap_err().to_string().contains("at least 596 MiB"));
+        assert!(check_bytes(512 << 20, 500 << 20).unwrap_err().to_string().contains("at least 663 MiB"));
+    }
+
+    #[test]
+    fn the_settings_must_fit_below_the_point_of_exhaustion() {
+        let buffer_bytes = 32 * MIB;
+        assert_eq!(check_bytes(MIN_BYTES, MIN_BYTES / 100 * INDEX_PERCENT + buffer_bytes), Ok(()));
+        let refusal = TooLittleMemory::ForSettings { node_mib: 256, needed_mib: 285 };
+        assert_eq!(check_bytes(MIN_BYTES, 128 * MIB + buffer_bytes), Err(refusal));
     }
 
     #[test]

@@ -267,6 +267,10 @@ pub struct Heartbeat {
     pub counters: Option<CacheCounters>,
     /// Further names under which the engine serves its model.
     pub other_names: Vec<String>,
+    /// Limit of the tokens of a prompt and its answer; 0 if it is unknown.
+    pub context_tokens: u64,
+    /// The engine's health and metrics as an encoded message, which only the router reads.
+    pub reading: Option<Arc<[u8]>>,
 }
 
 /// Prompt tokens that engines have looked for in their caches, by their own count.

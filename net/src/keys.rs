@@ -4,7 +4,7 @@
 //! one or more tokens.
 
 use sha2::{Digest, Sha256};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::num::NonZeroU16;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
@@ -68,10 +68,10 @@ pub struct Key {
     pub client: ClientId,
     /// Tenants for each right, or [`ANY_TENANT`].
     pub tenants: BTreeMap<Right, BTreeSet<Box<str>>>,
-    /// Keys with different salts share no cached prompt.
+    /// Keys with different salts share no cached prompt. It depends on a token, so callers can't compute it.
     pub salt: Option<Arc<str>>,
-    /// True if the key, unless it has a `salt`, gets the salt of its tenant on the operator's engines.
-    pub uses_tenant_salt: bool,
+    /// Set if the key, unless it has a `salt`, gets the salt of its tenant on the operator's engines.
+    pub tenant_secrets: Option<Arc<TenantSecrets>>,
     /// True if the key may use the operator's engines while its tenant has none of its own.
     pub shares_engines: bool,
     /// The key's share of a saturated pool, relative to other keys. `None` counts as 1.
@@ -96,6 +96,24 @@ impl Key {
             _ => preferred,
         }
     }
+}
+
+/// The secrets from which the salts of tenants are derived, by tenant or [`ANY_TENANT`].
+#[derive(Debug, Default)]
+pub struct TenantSecrets(pub HashMap<Box<str>, u128>);
+
+impl TenantSecrets {
+    /// Returns the salt of a tenant.
+    pub fn salt(&self, tenant: &str) -> Arc<str> {
+        let secret = self.0.get(tenant).or_else(|| self.0.get(ANY_TENANT)).copied().unwrap_or_default();
+        // The space keeps this name distinct from every salt in the token file.
+        keyed_salt(secret, &format!("tenant {tenant}"))
+    }
+}
+
+/// Returns a salt for a name that can't be computed without the secret.
+pub fn keyed_salt(secret: u128, name: &str) -> Arc<str> {
+    format!("{:032x}", hash(&[&secret.to_be_bytes(), name.as_bytes()])).into()
 }
 
 /// Returns the key of a token in the current token file.

@@ -8,6 +8,7 @@ use prefixd_index::EngineSummary;
 use prefixd_index::delta::{CacheCounters, EngineDelta, Heartbeat, PackedHashes, RemovedHashes, Stats, Update};
 use prefixd_index::engine::{EngineInfo, EngineStatus, Registration, ReplicaId};
 use prefixd_index::limits::{MAX_HASH_BYTES, MAX_ID_BYTES, MAX_REGISTRATION_BYTES, RESERVED_TENANT};
+use prost::Message;
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
@@ -21,6 +22,8 @@ pub const MAX_ORPHANS: usize = 16;
 pub const MAX_ORPHAN_BLOCKS: usize = 1_024;
 /// Maximum number of further names of a model in a heartbeat.
 pub const MAX_OTHER_NAMES: usize = 16;
+/// Maximum number of data-parallel ranks in the reading of a heartbeat.
+const MAX_READ_RANKS: usize = 256;
 
 /// Why a registration or a report is rejected.
 #[derive(Debug, thiserror::Error)]
@@ -108,6 +111,18 @@ pub fn report(message: wire::ReportRequest, drops: &mut DropCounts) -> Result<En
     })
 }
 
+/// Removes the parts of a heartbeat that no node uses, which bounds its size.
+pub fn trim_heartbeat(message: &mut wire::HeartbeatRequest) {
+    message.other_model_names.truncate(MAX_OTHER_NAMES);
+    if let Some(reading) = &mut message.reading {
+        reading.ranks.truncate(MAX_READ_RANKS);
+    }
+    if let Some(stats) = &mut message.stats {
+        stats.replica_id.clear();
+        stats.client_version.clear();
+    }
+}
+
 /// Converts a heartbeat that arrived at the cluster time `at_us`.
 pub fn heartbeat(message: &wire::HeartbeatRequest, at_us: u64) -> (ReplicaId, Heartbeat) {
     let id = ReplicaId {
@@ -130,6 +145,8 @@ pub fn heartbeat(message: &wire::HeartbeatRequest, at_us: u64) -> (ReplicaId, He
         first_rank: message.first_rank,
         stats,
         other_names: other_names(message),
+        context_tokens: message.context_tokens,
+        reading: message.reading.as_ref().map(|reading| reading.encode_to_vec().into()),
         counters: message.counters.map(|counters| CacheCounters {
             queried_tokens: counters.queried_tokens,
             found_tokens: counters.found_tokens,
@@ -142,6 +159,11 @@ pub fn heartbeat(message: &wire::HeartbeatRequest, at_us: u64) -> (ReplicaId, He
 fn other_names(message: &wire::HeartbeatRequest) -> Vec<String> {
     let is_usable = |name: &&String| **name != message.model_id && (1..=MAX_ID_BYTES).contains(&name.len());
     message.other_model_names.iter().take(MAX_OTHER_NAMES).filter(is_usable).cloned().collect()
+}
+
+/// Decodes the reading of a heartbeat.
+pub fn reading(heartbeat: &Heartbeat) -> Option<wire::EngineReading> {
+    wire::EngineReading::decode(heartbeat.reading.as_deref()?).ok()
 }
 
 /// Converts a heartbeat back to its message.
@@ -162,6 +184,8 @@ pub fn heartbeat_message(id: ReplicaId, heartbeat: &Heartbeat) -> wire::Heartbea
         ranks: heartbeat.ranks,
         first_rank: heartbeat.first_rank,
         other_model_names: heartbeat.other_names.clone(),
+        context_tokens: heartbeat.context_tokens,
+        reading: reading(heartbeat),
         counters: heartbeat.counters.map(|counters| wire::CacheCounters {
             queried_tokens: counters.queried_tokens,
             found_tokens: counters.found_tokens,

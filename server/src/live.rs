@@ -81,12 +81,7 @@ impl IndexLiveState {
 
     /// Records a heartbeat that a producer has sent to this node, and publishes it.
     pub(crate) fn publish_heartbeat(&self, mut heartbeat: HeartbeatRequest) {
-        heartbeat.other_model_names.truncate(engines::MAX_OTHER_NAMES);
-        // Peers don't need these strings.
-        if let Some(stats) = &mut heartbeat.stats {
-            stats.replica_id.clear();
-            stats.client_version.clear();
-        }
+        engines::trim_heartbeat(&mut heartbeat);
         let message = Heartbeat { heartbeat: Some(heartbeat), age_us: 0 };
         let is_registered = self.apply_heartbeat(&message);
         if is_registered {
@@ -256,14 +251,8 @@ impl LiveState {
     }
 }
 
-/// The frame that ends the initial state of a node without an extension.
-pub fn index_only_synced() -> Bytes {
-    // Peers ignore the origin of an index-only node.
-    encode(Kind::Synced(Synced { origin: 0, is_index_only: true }))
-}
-
 /// True if a frame ends the initial state of a node.
-pub fn is_synced_frame(frame: &Bytes) -> bool {
+fn is_synced_frame(frame: &Bytes) -> bool {
     matches!(IndexUpdate::decode(frame.clone()), Ok(IndexUpdate { kind: Some(Kind::Synced(_)) }))
 }
 
@@ -272,7 +261,8 @@ pub fn is_synced_frame(frame: &Bytes) -> bool {
 fn index_only_frames(requests: Frames) -> Frames {
     // Yields nothing, but keeps the stream open until the requests end.
     let keep_open = requests.filter(|_| std::future::ready(false));
-    stream::iter([index_only_synced()]).chain(keep_open).boxed()
+    // Peers ignore the origin of an index-only node.
+    stream::iter([encode(Kind::Synced(Synced { origin: 0, is_index_only: true }))]).chain(keep_open).boxed()
 }
 
 impl SharedState for LiveState {

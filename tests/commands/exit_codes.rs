@@ -84,14 +84,6 @@ fn every_duration_accepts_a_unit() {
     assert!(error.contains("expected a duration from 1ms to 1h"), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn without_a_router_ctl_engine_names_the_command_that_lists_replicas() {
-    let server = Server::start().await;
-    let output = prefixd(&["ctl", "--admin", &server.bound.node.to_string(), "engine", "list"]).await;
-    output.assert_refused(&["runs only the index", "`prefixd ctl replicas`"]);
-    server.stop().await;
-}
-
 #[test]
 fn an_empty_variable_counts_as_unset() {
     let unreachable = ports::reserve_addr().to_string();

@@ -3,6 +3,7 @@
 mod compatibility;
 mod demo;
 mod doctor;
+mod engines;
 mod entries;
 mod exit_codes;
 mod explain;

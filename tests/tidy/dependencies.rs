@@ -15,7 +15,7 @@ const WORKSPACE: &[(&str, &[&str])] = &[
     ("storage", &[]),
     ("net", &[]),
     ("tokenizer", &["net"]),
-    ("kinds", &["fingerprint", "net"]),
+    ("kinds", &["api", "fingerprint", "net"]),
     ("api", &[]),
     ("proto", &["api", "index"]),
     ("raft", &["index", "storage", "proto", "net"]),

@@ -56,9 +56,9 @@ Every node has these settings.
 const ROUTER_INTRO: &str = "
 ## Router
 
-A node runs the router only if it is given at least one of these settings, even with its default value. Otherwise the
-node has none of the router's ports, threads and metrics, and never connects to an engine. Starting or stopping the
-router requires a restart.
+Without any of these settings, a node has none of the router's ports, and never connects to an engine. It still answers
+`Choose` and `prefixd ctl engine`. A setting counts even with its default value. Adding the first setting or removing the
+last one requires a restart.
 ";
 
 fn all_specs() -> impl Iterator<Item = &'static SettingSpec> {

@@ -86,6 +86,70 @@ func (ReportResponse_Result) EnumDescriptor() ([]byte, []int) {
 	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{4, 0}
 }
 
+type EngineReading_Health int32
+
+const (
+	// The engine passes its health check.
+	EngineReading_READY EngineReading_Health = 0
+	// It refuses connections.
+	EngineReading_UNREACHABLE EngineReading_Health = 1
+	// It didn't answer in time. Nodes avoid the engine after two such readings in a row.
+	EngineReading_HANGING EngineReading_Health = 2
+	// It fails its health check.
+	EngineReading_UNHEALTHY EngineReading_Health = 3
+	// It was put to sleep.
+	EngineReading_ASLEEP EngineReading_Health = 4
+	// It was paused, and keeps its requests.
+	EngineReading_PAUSED EngineReading_Health = 5
+)
+
+// Enum value maps for EngineReading_Health.
+var (
+	EngineReading_Health_name = map[int32]string{
+		0: "READY",
+		1: "UNREACHABLE",
+		2: "HANGING",
+		3: "UNHEALTHY",
+		4: "ASLEEP",
+		5: "PAUSED",
+	}
+	EngineReading_Health_value = map[string]int32{
+		"READY":       0,
+		"UNREACHABLE": 1,
+		"HANGING":     2,
+		"UNHEALTHY":   3,
+		"ASLEEP":      4,
+		"PAUSED":      5,
+	}
+)
+
+func (x EngineReading_Health) Enum() *EngineReading_Health {
+	p := new(EngineReading_Health)
+	*p = x
+	return p
+}
+
+func (x EngineReading_Health) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (EngineReading_Health) Descriptor() protoreflect.EnumDescriptor {
+	return file_prefixd_engine_v1_engine_proto_enumTypes[1].Descriptor()
+}
+
+func (EngineReading_Health) Type() protoreflect.EnumType {
+	return &file_prefixd_engine_v1_engine_proto_enumTypes[1]
+}
+
+func (x EngineReading_Health) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use EngineReading_Health.Descriptor instead.
+func (EngineReading_Health) EnumDescriptor() ([]byte, []int) {
+	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{6, 0}
+}
+
 type RegisterRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Tenant whose prompts the engine gets.
@@ -244,7 +308,7 @@ type ReportRequest struct {
 	// Prefixes, as in ReportCacheState. Its ids also name the replica of the whole report. Its statistics count as a
 	// heartbeat.
 	Update *inferencecache.CacheStateUpdate `protobuf:"bytes,5,opt,name=update,proto3" json:"update,omitempty"`
-	// True if the engine or its sidecar stops. The replica is not recommended until its next report.
+	// True if the engine or its sidecar stops. The replica is neither recommended nor chosen until its next report.
 	Leaving bool `protobuf:"varint,6,opt,name=leaving,proto3" json:"leaving,omitempty"`
 	// The latest period that the cluster has named, or 0. A producer that sets it reports a block together with all blocks
 	// before it, unless it has already reported those in this period. A full index then evicts the prompts of the earliest
@@ -487,8 +551,12 @@ type HeartbeatRequest struct {
 	// Further names under which the engine serves the model. Lookups and choices with such a name find the replica. Only
 	// the first 16 names count.
 	OtherModelNames []string `protobuf:"bytes,15,rep,name=other_model_names,json=otherModelNames,proto3" json:"other_model_names,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The engine's health and metrics; absent if they are unknown. One of the replicas at an address sends it for all.
+	Reading *EngineReading `protobuf:"bytes,16,opt,name=reading,proto3" json:"reading,omitempty"`
+	// Limit of the tokens of a prompt and its answer; 0 if it is unknown.
+	ContextTokens uint64 `protobuf:"varint,17,opt,name=context_tokens,json=contextTokens,proto3" json:"context_tokens,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *HeartbeatRequest) Reset() {
@@ -626,6 +694,293 @@ func (x *HeartbeatRequest) GetOtherModelNames() []string {
 	return nil
 }
 
+func (x *HeartbeatRequest) GetReading() *EngineReading {
+	if x != nil {
+		return x.Reading
+	}
+	return nil
+}
+
+func (x *HeartbeatRequest) GetContextTokens() uint64 {
+	if x != nil {
+		return x.ContextTokens
+	}
+	return 0
+}
+
+// What a producer has last read from an engine. Nodes that don't contact the engine route by it for 10 seconds.
+type EngineReading struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Changes with each reading. Nodes ignore a reading that has the number of the previous one.
+	Number uint64 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
+	// Time from the reading to the heartbeat.
+	AgeMs  uint64               `protobuf:"varint,2,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
+	Health EngineReading_Health `protobuf:"varint,3,opt,name=health,proto3,enum=prefixd.engine.v1.EngineReading_Health" json:"health,omitempty"`
+	// Time from the start of the engine's process to the reading, if it is known.
+	UptimeMs *uint64 `protobuf:"varint,4,opt,name=uptime_ms,json=uptimeMs,proto3,oneof" json:"uptime_ms,omitempty"`
+	// The metrics of each data-parallel rank at the address; empty if they couldn't be read. Only the first 256 count.
+	Ranks         []*RankReading `protobuf:"bytes,5,rep,name=ranks,proto3" json:"ranks,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EngineReading) Reset() {
+	*x = EngineReading{}
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EngineReading) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EngineReading) ProtoMessage() {}
+
+func (x *EngineReading) ProtoReflect() protoreflect.Message {
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EngineReading.ProtoReflect.Descriptor instead.
+func (*EngineReading) Descriptor() ([]byte, []int) {
+	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *EngineReading) GetNumber() uint64 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *EngineReading) GetAgeMs() uint64 {
+	if x != nil {
+		return x.AgeMs
+	}
+	return 0
+}
+
+func (x *EngineReading) GetHealth() EngineReading_Health {
+	if x != nil {
+		return x.Health
+	}
+	return EngineReading_READY
+}
+
+func (x *EngineReading) GetUptimeMs() uint64 {
+	if x != nil && x.UptimeMs != nil {
+		return *x.UptimeMs
+	}
+	return 0
+}
+
+func (x *EngineReading) GetRanks() []*RankReading {
+	if x != nil {
+		return x.Ranks
+	}
+	return nil
+}
+
+// The metrics of one data-parallel rank. Counters begin at the engine's start. An absent value is unknown.
+type RankReading struct {
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Rank            uint32                 `protobuf:"varint,1,opt,name=rank,proto3" json:"rank,omitempty"`
+	RunningRequests *uint32                `protobuf:"varint,2,opt,name=running_requests,json=runningRequests,proto3,oneof" json:"running_requests,omitempty"`
+	WaitingRequests *uint32                `protobuf:"varint,3,opt,name=waiting_requests,json=waitingRequests,proto3,oneof" json:"waiting_requests,omitempty"`
+	// The waiting requests that wait for something other than their turn, such as a transfer of blocks.
+	BlockedRequests *uint32 `protobuf:"varint,4,opt,name=blocked_requests,json=blockedRequests,proto3,oneof" json:"blocked_requests,omitempty"`
+	// True if the rank has requests, and all of them wait for room on their decode engines.
+	WaitsForDecoders bool `protobuf:"varint,5,opt,name=waits_for_decoders,json=waitsForDecoders,proto3" json:"waits_for_decoders,omitempty"`
+	// Used part of the KV cache, from 0 to 1.
+	KvUsage          *float64 `protobuf:"fixed64,6,opt,name=kv_usage,json=kvUsage,proto3,oneof" json:"kv_usage,omitempty"`
+	KvCapacityTokens *uint64  `protobuf:"varint,7,opt,name=kv_capacity_tokens,json=kvCapacityTokens,proto3,oneof" json:"kv_capacity_tokens,omitempty"`
+	// Requests that can run at once.
+	MaxRunningRequests *uint32 `protobuf:"varint,8,opt,name=max_running_requests,json=maxRunningRequests,proto3,oneof" json:"max_running_requests,omitempty"`
+	// Adapters that can run at once.
+	MaxRunningAdapters *uint32 `protobuf:"varint,9,opt,name=max_running_adapters,json=maxRunningAdapters,proto3,oneof" json:"max_running_adapters,omitempty"`
+	// Recent hit rate of the prefix cache from 0 to 1, if it doesn't follow from the counters.
+	HitRate *float64 `protobuf:"fixed64,10,opt,name=hit_rate,json=hitRate,proto3,oneof" json:"hit_rate,omitempty"`
+	// Prompt tokens that the rank has looked for in its cache, found in the first and in the second tier, and computed.
+	QueriedTokens       uint64 `protobuf:"varint,11,opt,name=queried_tokens,json=queriedTokens,proto3" json:"queried_tokens,omitempty"`
+	HitTokens           uint64 `protobuf:"varint,12,opt,name=hit_tokens,json=hitTokens,proto3" json:"hit_tokens,omitempty"`
+	SecondTierHitTokens uint64 `protobuf:"varint,13,opt,name=second_tier_hit_tokens,json=secondTierHitTokens,proto3" json:"second_tier_hit_tokens,omitempty"`
+	ComputedTokens      uint64 `protobuf:"varint,14,opt,name=computed_tokens,json=computedTokens,proto3" json:"computed_tokens,omitempty"`
+	// Tokens of answers, if they are counted as they are generated.
+	GeneratedTokens *uint64 `protobuf:"varint,15,opt,name=generated_tokens,json=generatedTokens,proto3,oneof" json:"generated_tokens,omitempty"`
+	// Steps of the scheduler.
+	Steps *uint64 `protobuf:"varint,16,opt,name=steps,proto3,oneof" json:"steps,omitempty"`
+	// A counter of tokens or steps that rises whenever the rank generates. With it, nodes recognize a stall.
+	WorkCounter *uint64 `protobuf:"varint,17,opt,name=work_counter,json=workCounter,proto3,oneof" json:"work_counter,omitempty"`
+	// A value that changes only if the rank computes, but not with all of its work.
+	WorkMarker    *uint64 `protobuf:"varint,18,opt,name=work_marker,json=workMarker,proto3,oneof" json:"work_marker,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RankReading) Reset() {
+	*x = RankReading{}
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RankReading) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RankReading) ProtoMessage() {}
+
+func (x *RankReading) ProtoReflect() protoreflect.Message {
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RankReading.ProtoReflect.Descriptor instead.
+func (*RankReading) Descriptor() ([]byte, []int) {
+	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *RankReading) GetRank() uint32 {
+	if x != nil {
+		return x.Rank
+	}
+	return 0
+}
+
+func (x *RankReading) GetRunningRequests() uint32 {
+	if x != nil && x.RunningRequests != nil {
+		return *x.RunningRequests
+	}
+	return 0
+}
+
+func (x *RankReading) GetWaitingRequests() uint32 {
+	if x != nil && x.WaitingRequests != nil {
+		return *x.WaitingRequests
+	}
+	return 0
+}
+
+func (x *RankReading) GetBlockedRequests() uint32 {
+	if x != nil && x.BlockedRequests != nil {
+		return *x.BlockedRequests
+	}
+	return 0
+}
+
+func (x *RankReading) GetWaitsForDecoders() bool {
+	if x != nil {
+		return x.WaitsForDecoders
+	}
+	return false
+}
+
+func (x *RankReading) GetKvUsage() float64 {
+	if x != nil && x.KvUsage != nil {
+		return *x.KvUsage
+	}
+	return 0
+}
+
+func (x *RankReading) GetKvCapacityTokens() uint64 {
+	if x != nil && x.KvCapacityTokens != nil {
+		return *x.KvCapacityTokens
+	}
+	return 0
+}
+
+func (x *RankReading) GetMaxRunningRequests() uint32 {
+	if x != nil && x.MaxRunningRequests != nil {
+		return *x.MaxRunningRequests
+	}
+	return 0
+}
+
+func (x *RankReading) GetMaxRunningAdapters() uint32 {
+	if x != nil && x.MaxRunningAdapters != nil {
+		return *x.MaxRunningAdapters
+	}
+	return 0
+}
+
+func (x *RankReading) GetHitRate() float64 {
+	if x != nil && x.HitRate != nil {
+		return *x.HitRate
+	}
+	return 0
+}
+
+func (x *RankReading) GetQueriedTokens() uint64 {
+	if x != nil {
+		return x.QueriedTokens
+	}
+	return 0
+}
+
+func (x *RankReading) GetHitTokens() uint64 {
+	if x != nil {
+		return x.HitTokens
+	}
+	return 0
+}
+
+func (x *RankReading) GetSecondTierHitTokens() uint64 {
+	if x != nil {
+		return x.SecondTierHitTokens
+	}
+	return 0
+}
+
+func (x *RankReading) GetComputedTokens() uint64 {
+	if x != nil {
+		return x.ComputedTokens
+	}
+	return 0
+}
+
+func (x *RankReading) GetGeneratedTokens() uint64 {
+	if x != nil && x.GeneratedTokens != nil {
+		return *x.GeneratedTokens
+	}
+	return 0
+}
+
+func (x *RankReading) GetSteps() uint64 {
+	if x != nil && x.Steps != nil {
+		return *x.Steps
+	}
+	return 0
+}
+
+func (x *RankReading) GetWorkCounter() uint64 {
+	if x != nil && x.WorkCounter != nil {
+		return *x.WorkCounter
+	}
+	return 0
+}
+
+func (x *RankReading) GetWorkMarker() uint64 {
+	if x != nil && x.WorkMarker != nil {
+		return *x.WorkMarker
+	}
+	return 0
+}
+
 // Totals of an engine since any fixed time, such as its start. Nodes use only the increases.
 type CacheCounters struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -645,7 +1000,7 @@ type CacheCounters struct {
 
 func (x *CacheCounters) Reset() {
 	*x = CacheCounters{}
-	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[6]
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -657,7 +1012,7 @@ func (x *CacheCounters) String() string {
 func (*CacheCounters) ProtoMessage() {}
 
 func (x *CacheCounters) ProtoReflect() protoreflect.Message {
-	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[6]
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -670,7 +1025,7 @@ func (x *CacheCounters) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheCounters.ProtoReflect.Descriptor instead.
 func (*CacheCounters) Descriptor() ([]byte, []int) {
-	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{6}
+	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *CacheCounters) GetQueriedTokens() uint64 {
@@ -721,7 +1076,7 @@ type HeartbeatResponse struct {
 
 func (x *HeartbeatResponse) Reset() {
 	*x = HeartbeatResponse{}
-	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[7]
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -733,7 +1088,7 @@ func (x *HeartbeatResponse) String() string {
 func (*HeartbeatResponse) ProtoMessage() {}
 
 func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[7]
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -746,7 +1101,7 @@ func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeartbeatResponse.ProtoReflect.Descriptor instead.
 func (*HeartbeatResponse) Descriptor() ([]byte, []int) {
-	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{7}
+	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *HeartbeatResponse) GetNeedsReport() bool {
@@ -779,7 +1134,7 @@ type FindAncestorsRequest struct {
 
 func (x *FindAncestorsRequest) Reset() {
 	*x = FindAncestorsRequest{}
-	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[8]
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -791,7 +1146,7 @@ func (x *FindAncestorsRequest) String() string {
 func (*FindAncestorsRequest) ProtoMessage() {}
 
 func (x *FindAncestorsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[8]
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -804,7 +1159,7 @@ func (x *FindAncestorsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindAncestorsRequest.ProtoReflect.Descriptor instead.
 func (*FindAncestorsRequest) Descriptor() ([]byte, []int) {
-	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{8}
+	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *FindAncestorsRequest) GetTenantId() string {
@@ -847,7 +1202,7 @@ type Orphan struct {
 
 func (x *Orphan) Reset() {
 	*x = Orphan{}
-	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[9]
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -859,7 +1214,7 @@ func (x *Orphan) String() string {
 func (*Orphan) ProtoMessage() {}
 
 func (x *Orphan) ProtoReflect() protoreflect.Message {
-	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[9]
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -872,7 +1227,7 @@ func (x *Orphan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Orphan.ProtoReflect.Descriptor instead.
 func (*Orphan) Descriptor() ([]byte, []int) {
-	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{9}
+	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Orphan) GetAdapterId() string {
@@ -899,7 +1254,7 @@ type FindAncestorsResponse struct {
 
 func (x *FindAncestorsResponse) Reset() {
 	*x = FindAncestorsResponse{}
-	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[10]
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -911,7 +1266,7 @@ func (x *FindAncestorsResponse) String() string {
 func (*FindAncestorsResponse) ProtoMessage() {}
 
 func (x *FindAncestorsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[10]
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -924,7 +1279,7 @@ func (x *FindAncestorsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindAncestorsResponse.ProtoReflect.Descriptor instead.
 func (*FindAncestorsResponse) Descriptor() ([]byte, []int) {
-	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{10}
+	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *FindAncestorsResponse) GetAncestors() []*Ancestors {
@@ -947,7 +1302,7 @@ type Ancestors struct {
 
 func (x *Ancestors) Reset() {
 	*x = Ancestors{}
-	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[11]
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -959,7 +1314,7 @@ func (x *Ancestors) String() string {
 func (*Ancestors) ProtoMessage() {}
 
 func (x *Ancestors) ProtoReflect() protoreflect.Message {
-	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[11]
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -972,7 +1327,7 @@ func (x *Ancestors) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ancestors.ProtoReflect.Descriptor instead.
 func (*Ancestors) Descriptor() ([]byte, []int) {
-	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{11}
+	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Ancestors) GetPrefixHashes() []uint64 {
@@ -1026,7 +1381,7 @@ const file_prefixd_engine_v1_engine_proto_rawDesc = "" +
 	"\bREPLACED\x10\x02\x12\x12\n" +
 	"\x0eNOT_REGISTERED\x10\x03B\n" +
 	"\n" +
-	"\b_entries\"\xd5\x04\n" +
+	"\b_entries\"\xb8\x05\n" +
 	"\x10HeartbeatRequest\x12\x1b\n" +
 	"\ttenant_id\x18\x01 \x01(\tR\btenantId\x12\x19\n" +
 	"\bmodel_id\x18\x02 \x01(\tR\amodelId\x12\x1d\n" +
@@ -1045,7 +1400,61 @@ const file_prefixd_engine_v1_engine_proto_rawDesc = "" +
 	"first_rank\x18\f \x01(\rR\tfirstRank\x12<\n" +
 	"\bcounters\x18\r \x01(\v2 .prefixd.engine.v1.CacheCountersR\bcounters\x122\n" +
 	"\x15ignores_resume_points\x18\x0e \x01(\bR\x13ignoresResumePoints\x12*\n" +
-	"\x11other_model_names\x18\x0f \x03(\tR\x0fotherModelNames\"\xee\x01\n" +
+	"\x11other_model_names\x18\x0f \x03(\tR\x0fotherModelNames\x12:\n" +
+	"\areading\x18\x10 \x01(\v2 .prefixd.engine.v1.EngineReadingR\areading\x12%\n" +
+	"\x0econtext_tokens\x18\x11 \x01(\x04R\rcontextTokens\"\xbf\x02\n" +
+	"\rEngineReading\x12\x16\n" +
+	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x15\n" +
+	"\x06age_ms\x18\x02 \x01(\x04R\x05ageMs\x12?\n" +
+	"\x06health\x18\x03 \x01(\x0e2'.prefixd.engine.v1.EngineReading.HealthR\x06health\x12 \n" +
+	"\tuptime_ms\x18\x04 \x01(\x04H\x00R\buptimeMs\x88\x01\x01\x124\n" +
+	"\x05ranks\x18\x05 \x03(\v2\x1e.prefixd.engine.v1.RankReadingR\x05ranks\"X\n" +
+	"\x06Health\x12\t\n" +
+	"\x05READY\x10\x00\x12\x0f\n" +
+	"\vUNREACHABLE\x10\x01\x12\v\n" +
+	"\aHANGING\x10\x02\x12\r\n" +
+	"\tUNHEALTHY\x10\x03\x12\n" +
+	"\n" +
+	"\x06ASLEEP\x10\x04\x12\n" +
+	"\n" +
+	"\x06PAUSED\x10\x05B\f\n" +
+	"\n" +
+	"_uptime_ms\"\xdf\a\n" +
+	"\vRankReading\x12\x12\n" +
+	"\x04rank\x18\x01 \x01(\rR\x04rank\x12.\n" +
+	"\x10running_requests\x18\x02 \x01(\rH\x00R\x0frunningRequests\x88\x01\x01\x12.\n" +
+	"\x10waiting_requests\x18\x03 \x01(\rH\x01R\x0fwaitingRequests\x88\x01\x01\x12.\n" +
+	"\x10blocked_requests\x18\x04 \x01(\rH\x02R\x0fblockedRequests\x88\x01\x01\x12,\n" +
+	"\x12waits_for_decoders\x18\x05 \x01(\bR\x10waitsForDecoders\x12\x1e\n" +
+	"\bkv_usage\x18\x06 \x01(\x01H\x03R\akvUsage\x88\x01\x01\x121\n" +
+	"\x12kv_capacity_tokens\x18\a \x01(\x04H\x04R\x10kvCapacityTokens\x88\x01\x01\x125\n" +
+	"\x14max_running_requests\x18\b \x01(\rH\x05R\x12maxRunningRequests\x88\x01\x01\x125\n" +
+	"\x14max_running_adapters\x18\t \x01(\rH\x06R\x12maxRunningAdapters\x88\x01\x01\x12\x1e\n" +
+	"\bhit_rate\x18\n" +
+	" \x01(\x01H\aR\ahitRate\x88\x01\x01\x12%\n" +
+	"\x0equeried_tokens\x18\v \x01(\x04R\rqueriedTokens\x12\x1d\n" +
+	"\n" +
+	"hit_tokens\x18\f \x01(\x04R\thitTokens\x123\n" +
+	"\x16second_tier_hit_tokens\x18\r \x01(\x04R\x13secondTierHitTokens\x12'\n" +
+	"\x0fcomputed_tokens\x18\x0e \x01(\x04R\x0ecomputedTokens\x12.\n" +
+	"\x10generated_tokens\x18\x0f \x01(\x04H\bR\x0fgeneratedTokens\x88\x01\x01\x12\x19\n" +
+	"\x05steps\x18\x10 \x01(\x04H\tR\x05steps\x88\x01\x01\x12&\n" +
+	"\fwork_counter\x18\x11 \x01(\x04H\n" +
+	"R\vworkCounter\x88\x01\x01\x12$\n" +
+	"\vwork_marker\x18\x12 \x01(\x04H\vR\n" +
+	"workMarker\x88\x01\x01B\x13\n" +
+	"\x11_running_requestsB\x13\n" +
+	"\x11_waiting_requestsB\x13\n" +
+	"\x11_blocked_requestsB\v\n" +
+	"\t_kv_usageB\x15\n" +
+	"\x13_kv_capacity_tokensB\x17\n" +
+	"\x15_max_running_requestsB\x17\n" +
+	"\x15_max_running_adaptersB\v\n" +
+	"\t_hit_rateB\x13\n" +
+	"\x11_generated_tokensB\b\n" +
+	"\x06_stepsB\x0f\n" +
+	"\r_work_counterB\x0e\n" +
+	"\f_work_marker\"\xee\x01\n" +
 	"\rCacheCounters\x12%\n" +
 	"\x0equeried_tokens\x18\x01 \x01(\x04R\rqueriedTokens\x12!\n" +
 	"\ffound_tokens\x18\x02 \x01(\x04R\vfoundTokens\x12+\n" +
@@ -1090,48 +1499,54 @@ func file_prefixd_engine_v1_engine_proto_rawDescGZIP() []byte {
 	return file_prefixd_engine_v1_engine_proto_rawDescData
 }
 
-var file_prefixd_engine_v1_engine_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_prefixd_engine_v1_engine_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_prefixd_engine_v1_engine_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_prefixd_engine_v1_engine_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_prefixd_engine_v1_engine_proto_goTypes = []any{
 	(ReportResponse_Result)(0),               // 0: prefixd.engine.v1.ReportResponse.Result
-	(*RegisterRequest)(nil),                  // 1: prefixd.engine.v1.RegisterRequest
-	(*RegisterResponse)(nil),                 // 2: prefixd.engine.v1.RegisterResponse
-	(*ReportRequest)(nil),                    // 3: prefixd.engine.v1.ReportRequest
-	(*RemovedPrefixes)(nil),                  // 4: prefixd.engine.v1.RemovedPrefixes
-	(*ReportResponse)(nil),                   // 5: prefixd.engine.v1.ReportResponse
-	(*HeartbeatRequest)(nil),                 // 6: prefixd.engine.v1.HeartbeatRequest
-	(*CacheCounters)(nil),                    // 7: prefixd.engine.v1.CacheCounters
-	(*HeartbeatResponse)(nil),                // 8: prefixd.engine.v1.HeartbeatResponse
-	(*FindAncestorsRequest)(nil),             // 9: prefixd.engine.v1.FindAncestorsRequest
-	(*Orphan)(nil),                           // 10: prefixd.engine.v1.Orphan
-	(*FindAncestorsResponse)(nil),            // 11: prefixd.engine.v1.FindAncestorsResponse
-	(*Ancestors)(nil),                        // 12: prefixd.engine.v1.Ancestors
-	(*inferencecache.RegisteredReplica)(nil), // 13: inferencecache.v1alpha1.RegisteredReplica
-	(*inferencecache.CacheStateUpdate)(nil),  // 14: inferencecache.v1alpha1.CacheStateUpdate
-	(*inferencecache.ReplicaStats)(nil),      // 15: inferencecache.v1alpha1.ReplicaStats
+	(EngineReading_Health)(0),                // 1: prefixd.engine.v1.EngineReading.Health
+	(*RegisterRequest)(nil),                  // 2: prefixd.engine.v1.RegisterRequest
+	(*RegisterResponse)(nil),                 // 3: prefixd.engine.v1.RegisterResponse
+	(*ReportRequest)(nil),                    // 4: prefixd.engine.v1.ReportRequest
+	(*RemovedPrefixes)(nil),                  // 5: prefixd.engine.v1.RemovedPrefixes
+	(*ReportResponse)(nil),                   // 6: prefixd.engine.v1.ReportResponse
+	(*HeartbeatRequest)(nil),                 // 7: prefixd.engine.v1.HeartbeatRequest
+	(*EngineReading)(nil),                    // 8: prefixd.engine.v1.EngineReading
+	(*RankReading)(nil),                      // 9: prefixd.engine.v1.RankReading
+	(*CacheCounters)(nil),                    // 10: prefixd.engine.v1.CacheCounters
+	(*HeartbeatResponse)(nil),                // 11: prefixd.engine.v1.HeartbeatResponse
+	(*FindAncestorsRequest)(nil),             // 12: prefixd.engine.v1.FindAncestorsRequest
+	(*Orphan)(nil),                           // 13: prefixd.engine.v1.Orphan
+	(*FindAncestorsResponse)(nil),            // 14: prefixd.engine.v1.FindAncestorsResponse
+	(*Ancestors)(nil),                        // 15: prefixd.engine.v1.Ancestors
+	(*inferencecache.RegisteredReplica)(nil), // 16: inferencecache.v1alpha1.RegisteredReplica
+	(*inferencecache.CacheStateUpdate)(nil),  // 17: inferencecache.v1alpha1.CacheStateUpdate
+	(*inferencecache.ReplicaStats)(nil),      // 18: inferencecache.v1alpha1.ReplicaStats
 }
 var file_prefixd_engine_v1_engine_proto_depIdxs = []int32{
-	13, // 0: prefixd.engine.v1.RegisterRequest.replica:type_name -> inferencecache.v1alpha1.RegisteredReplica
-	4,  // 1: prefixd.engine.v1.ReportRequest.removed:type_name -> prefixd.engine.v1.RemovedPrefixes
-	14, // 2: prefixd.engine.v1.ReportRequest.update:type_name -> inferencecache.v1alpha1.CacheStateUpdate
+	16, // 0: prefixd.engine.v1.RegisterRequest.replica:type_name -> inferencecache.v1alpha1.RegisteredReplica
+	5,  // 1: prefixd.engine.v1.ReportRequest.removed:type_name -> prefixd.engine.v1.RemovedPrefixes
+	17, // 2: prefixd.engine.v1.ReportRequest.update:type_name -> inferencecache.v1alpha1.CacheStateUpdate
 	0,  // 3: prefixd.engine.v1.ReportResponse.result:type_name -> prefixd.engine.v1.ReportResponse.Result
-	15, // 4: prefixd.engine.v1.HeartbeatRequest.stats:type_name -> inferencecache.v1alpha1.ReplicaStats
-	7,  // 5: prefixd.engine.v1.HeartbeatRequest.counters:type_name -> prefixd.engine.v1.CacheCounters
-	10, // 6: prefixd.engine.v1.FindAncestorsRequest.orphans:type_name -> prefixd.engine.v1.Orphan
-	12, // 7: prefixd.engine.v1.FindAncestorsResponse.ancestors:type_name -> prefixd.engine.v1.Ancestors
-	1,  // 8: prefixd.engine.v1.EngineReports.Register:input_type -> prefixd.engine.v1.RegisterRequest
-	3,  // 9: prefixd.engine.v1.EngineReports.Report:input_type -> prefixd.engine.v1.ReportRequest
-	6,  // 10: prefixd.engine.v1.EngineReports.Heartbeat:input_type -> prefixd.engine.v1.HeartbeatRequest
-	9,  // 11: prefixd.engine.v1.EngineReports.FindAncestors:input_type -> prefixd.engine.v1.FindAncestorsRequest
-	2,  // 12: prefixd.engine.v1.EngineReports.Register:output_type -> prefixd.engine.v1.RegisterResponse
-	5,  // 13: prefixd.engine.v1.EngineReports.Report:output_type -> prefixd.engine.v1.ReportResponse
-	8,  // 14: prefixd.engine.v1.EngineReports.Heartbeat:output_type -> prefixd.engine.v1.HeartbeatResponse
-	11, // 15: prefixd.engine.v1.EngineReports.FindAncestors:output_type -> prefixd.engine.v1.FindAncestorsResponse
-	12, // [12:16] is the sub-list for method output_type
-	8,  // [8:12] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	18, // 4: prefixd.engine.v1.HeartbeatRequest.stats:type_name -> inferencecache.v1alpha1.ReplicaStats
+	10, // 5: prefixd.engine.v1.HeartbeatRequest.counters:type_name -> prefixd.engine.v1.CacheCounters
+	8,  // 6: prefixd.engine.v1.HeartbeatRequest.reading:type_name -> prefixd.engine.v1.EngineReading
+	1,  // 7: prefixd.engine.v1.EngineReading.health:type_name -> prefixd.engine.v1.EngineReading.Health
+	9,  // 8: prefixd.engine.v1.EngineReading.ranks:type_name -> prefixd.engine.v1.RankReading
+	13, // 9: prefixd.engine.v1.FindAncestorsRequest.orphans:type_name -> prefixd.engine.v1.Orphan
+	15, // 10: prefixd.engine.v1.FindAncestorsResponse.ancestors:type_name -> prefixd.engine.v1.Ancestors
+	2,  // 11: prefixd.engine.v1.EngineReports.Register:input_type -> prefixd.engine.v1.RegisterRequest
+	4,  // 12: prefixd.engine.v1.EngineReports.Report:input_type -> prefixd.engine.v1.ReportRequest
+	7,  // 13: prefixd.engine.v1.EngineReports.Heartbeat:input_type -> prefixd.engine.v1.HeartbeatRequest
+	12, // 14: prefixd.engine.v1.EngineReports.FindAncestors:input_type -> prefixd.engine.v1.FindAncestorsRequest
+	3,  // 15: prefixd.engine.v1.EngineReports.Register:output_type -> prefixd.engine.v1.RegisterResponse
+	6,  // 16: prefixd.engine.v1.EngineReports.Report:output_type -> prefixd.engine.v1.ReportResponse
+	11, // 17: prefixd.engine.v1.EngineReports.Heartbeat:output_type -> prefixd.engine.v1.HeartbeatResponse
+	14, // 18: prefixd.engine.v1.EngineReports.FindAncestors:output_type -> prefixd.engine.v1.FindAncestorsResponse
+	15, // [15:19] is the sub-list for method output_type
+	11, // [11:15] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_prefixd_engine_v1_engine_proto_init() }
@@ -1141,13 +1556,15 @@ func file_prefixd_engine_v1_engine_proto_init() {
 	}
 	file_prefixd_engine_v1_engine_proto_msgTypes[4].OneofWrappers = []any{}
 	file_prefixd_engine_v1_engine_proto_msgTypes[6].OneofWrappers = []any{}
+	file_prefixd_engine_v1_engine_proto_msgTypes[7].OneofWrappers = []any{}
+	file_prefixd_engine_v1_engine_proto_msgTypes[8].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_prefixd_engine_v1_engine_proto_rawDesc), len(file_prefixd_engine_v1_engine_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   12,
+			NumEnums:      2,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -46,8 +46,8 @@ type EngineReportsClient interface {
 	//
 	// Errors are those of InferenceCache.ReportCacheState.
 	Report(ctx context.Context, in *ReportRequest, opts ...grpc.CallOption) (*ReportResponse, error)
-	// Tells that the engine is alive, and its load. Send one every second, also while a report is in flight. Nodes pass it
-	// on to each other outside the log, so it is answered at once, also without a quorum.
+	// Tells that the engine is alive, and its health and load. Send one every second, also while a report is in flight.
+	// Nodes pass it on to each other outside the log, so it is answered at once, also without a quorum.
 	Heartbeat(ctx context.Context, in *HeartbeatRequest, opts ...grpc.CallOption) (*HeartbeatResponse, error)
 	// Finds the blocks before stored ones whose parent the sidecar doesn't know, among the prompts that any node has
 	// recently looked up or routed to the replica. It changes no entry. The node asks its peers, so call only one node.
@@ -118,8 +118,8 @@ type EngineReportsServer interface {
 	//
 	// Errors are those of InferenceCache.ReportCacheState.
 	Report(context.Context, *ReportRequest) (*ReportResponse, error)
-	// Tells that the engine is alive, and its load. Send one every second, also while a report is in flight. Nodes pass it
-	// on to each other outside the log, so it is answered at once, also without a quorum.
+	// Tells that the engine is alive, and its health and load. Send one every second, also while a report is in flight.
+	// Nodes pass it on to each other outside the log, so it is answered at once, also without a quorum.
 	Heartbeat(context.Context, *HeartbeatRequest) (*HeartbeatResponse, error)
 	// Finds the blocks before stored ones whose parent the sidecar doesn't know, among the prompts that any node has
 	// recently looked up or routed to the replica. It changes no entry. The node asks its peers, so call only one node.

@@ -29,6 +29,8 @@ pub struct Description {
     pub phase: Option<Phase>,
     /// Port for transfers from prefill to decode; 0 if there is none.
     pub bootstrap_port: u32,
+    /// Limit of the tokens of a prompt and its answer, if the engine lists it.
+    pub context_tokens: Option<u64>,
     /// Block size in tokens; 0 if it is only available from events.
     pub block_tokens: u32,
     /// True if peers can pull the blocks that the engine has offloaded.

@@ -16,6 +16,7 @@ mod ollama;
 mod pages;
 pub mod profile;
 mod reader;
+pub mod reading;
 mod registry;
 pub mod rendered;
 pub mod settings;

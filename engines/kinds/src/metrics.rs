@@ -137,6 +137,12 @@ impl Metrics {
         self.ranks.values().any(|rank| rank.running.is_some() || rank.waiting.is_some())
     }
 
+    /// True if any rank has computed something since an earlier reading.
+    pub(crate) fn has_advanced_since(&self, before: &Self) -> bool {
+        let mut ranks = self.ranks.iter();
+        ranks.any(|(number, now)| before.ranks.get(number).is_some_and(|before| now.has_advanced_since(before)))
+    }
+
     /// True if the engine was put to sleep. Its health check may not show that.
     pub fn is_asleep(&self) -> bool {
         self.ranks.values().any(|rank| rank.is_asleep)
@@ -144,6 +150,15 @@ impl Metrics {
 }
 
 impl RankMetrics {
+    /// True if the rank has generated tokens since an earlier reading, or computed a further chunk of a long prompt.
+    /// vLLM counts prompt tokens only at the end of a prefill, but allocates the KV cache for each chunk.
+    pub fn has_advanced_since(&self, before: &Self) -> bool {
+        let has_generated = self.work_counter > before.work_counter || self.work_marker != before.work_marker;
+        let has_allocated = self.kv_usage > before.kv_usage && self.running <= before.running;
+        // A prefill engine isn't stalled because its decode engines are full.
+        has_generated || has_allocated || self.waits_for_decoders
+    }
+
     /// Prompt tokens that were looked for in the second tier.
     pub fn second_tier_queries(&self) -> f64 {
         if self.second_tier_query_tokens > 0.0 || self.second_tier_hit_tokens == 0.0 {

@@ -4,9 +4,10 @@ use crate::kind::Kind;
 use crate::metrics::Metrics;
 use crate::models::ServedModel;
 use crate::pages::Pages;
+use crate::reading::EngineHealth;
 use futures::future::join_all;
 use prefixd_net::BaseUrl;
-use prefixd_net::http_client::{HttpClient, HttpError, StatusCode};
+use prefixd_net::http_client::{HttpClient, HttpError, HttpResponse, StatusCode};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,9 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 pub struct LoadReading {
     /// The kind whose pages were read.
     pub kind: Kind,
-    /// Their content.
+    /// The engine's health at that time.
+    pub health: EngineHealth,
+    /// The content of the pages.
     pub metrics: Arc<Metrics>,
     /// When they were received.
     pub read_at: Instant,
@@ -63,24 +66,22 @@ impl PageReader<'_> {
         Ok(kind.load(&pages).unwrap_or_default())
     }
 
+    /// Reads the health page. An engine without that page counts as ready.
+    pub async fn health(self, kind: Kind) -> EngineHealth {
+        match self.get(kind, kind.profile().health_page).await {
+            Ok(response) if response.status.is_server_error() => EngineHealth::Unhealthy,
+            Ok(_) => EngineHealth::Ready,
+            Err(HttpError::Refused | HttpError::Connect(_)) => EngineHealth::Unreachable,
+            Err(HttpError::Timeout(_) | HttpError::Invalid(_)) => EngineHealth::Hanging,
+        }
+    }
+
     /// Requests pages concurrently.
     ///
     /// # Errors
     /// The engine can't be reached, or a page takes longer than 2 s.
     pub async fn pages(self, kind: Kind, paths: &[&'static str]) -> Result<Pages, HttpError> {
-        let mut requests = Vec::new();
-        for path in paths {
-            let (path, query) = path.split_once('?').unwrap_or((path, ""));
-            let mut request = self.client.get(self.url, path).authorization(self.authorization);
-            if !query.is_empty() {
-                request = request.query(query);
-            }
-            if !kind.profile().allows_keep_alive {
-                request = request.close_connection();
-            }
-            requests.push(request.max_bytes(self.max_bytes).send(TIMEOUT));
-        }
-        let responses = join_all(requests).await;
+        let responses = join_all(paths.iter().map(|path| self.get(kind, path))).await;
         let mut pages = Pages::default();
         for (path, response) in paths.iter().zip(responses) {
             match response {
@@ -90,5 +91,18 @@ impl PageReader<'_> {
             }
         }
         Ok(pages)
+    }
+
+    /// Requests one page, whose path may have a query.
+    pub(crate) async fn get(self, kind: Kind, path: &str) -> Result<HttpResponse, HttpError> {
+        let (path, query) = path.split_once('?').unwrap_or((path, ""));
+        let mut request = self.client.get(self.url, path).authorization(self.authorization);
+        if !query.is_empty() {
+            request = request.query(query);
+        }
+        if !kind.profile().allows_keep_alive {
+            request = request.close_connection();
+        }
+        request.max_bytes(self.max_bytes).send(TIMEOUT).await
     }
 }

@@ -72,6 +72,7 @@ impl Kind {
         let mut engine = Description {
             kind: self,
             block_tokens: metrics.ranks.values().map(|rank| rank.block_tokens).max().unwrap_or(0),
+            context_tokens: models.iter().find_map(|model| model.max_model_len),
             started_at: metrics.started_at,
             has_told_sockets: true,
             ..Description::default()

@@ -10,7 +10,7 @@ use crate::counters::Counters;
 use crate::intake::Intake;
 use crate::reporter::{Identity, Reporter, Step};
 use crate::state_file::StateFile;
-use crate::stats::EngineStats;
+use crate::stats::Measurements;
 use crate::subscription::Received;
 use futures::future::{BoxFuture, FutureExt};
 use prefixd_net::BoxError;
@@ -48,8 +48,8 @@ pub struct Inputs {
     pub share: Arc<Share>,
     /// Registration of the engine.
     pub identity: watch::Receiver<Identity>,
-    /// Statistics of the engine.
-    pub stats: watch::Receiver<Option<EngineStats>>,
+    /// Statistics and health of the engine.
+    pub stats: watch::Receiver<Measurements>,
     /// Cancelled when the sidecar stops.
     pub stop: CancellationToken,
 }
@@ -172,7 +172,7 @@ impl Delivery {
     }
 
     /// Starts a heartbeat if one is due and none is in flight.
-    fn start_heartbeat(&mut self, stats: &mut watch::Receiver<Option<EngineStats>>) {
+    fn start_heartbeat(&mut self, stats: &mut watch::Receiver<Measurements>) {
         let now = Instant::now();
         self.reporter.set_silent(self.counters.silent.get() == 1);
         let is_incomplete = self.reporter.is_cache_incomplete(now);
@@ -182,8 +182,9 @@ impl Delivery {
         }
         self.was_incomplete = is_incomplete;
         self.next_heartbeat_at = now + HEARTBEAT_INTERVAL;
-        let stats = stats.borrow_and_update().clone();
-        if let Some(request) = self.reporter.heartbeat(stats, now) {
+        let Measurements { stats, reading } = stats.borrow_and_update().clone();
+        if let Some(mut request) = self.reporter.heartbeat(stats, now) {
+            request.reading = reading.map(|reading| reading.message());
             let cluster = Arc::clone(&self.cluster);
             self.heartbeat = Some(async move { cluster.heartbeat(request).await }.boxed());
         }

@@ -1,5 +1,5 @@
 //! Connects one engine: discovers its settings, subscribes to the events of each data-parallel rank, and reads its
-//! metrics.
+//! health and metrics.
 
 use crate::budget::Share;
 use crate::cluster::Cluster;
@@ -10,11 +10,13 @@ use crate::discovery::{DiscoveryError, discover};
 use crate::reporter::{Identity, Reporter};
 use crate::settings::{EngineSettings, InPool};
 use crate::state_file::{Saved, StateFile, trim_folder};
-use crate::stats::{EngineStats, StatsTracker};
+use crate::stats::{Measurements, NumberedReading, StatsTracker};
 use crate::subscription::{Subscription, probe_events};
 use futures::FutureExt;
 use prefixd_kinds::Kind;
 use prefixd_kinds::description::{Description, Events, Sockets};
+use prefixd_kinds::reading::{EngineReading, Monitor};
+use prefixd_net::environment;
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::panic::AssertUnwindSafe;
@@ -48,7 +50,7 @@ const MAX_RESTART_PAUSE: Duration = Duration::from_secs(60);
 struct Rank {
     sockets: Sockets,
     identity: watch::Sender<Identity>,
-    stats: watch::Sender<Option<EngineStats>>,
+    stats: watch::Sender<Measurements>,
     restarted: Arc<Notify>,
     tracker: StatsTracker,
     silence: SilenceDetector,
@@ -80,6 +82,7 @@ struct Connection {
     /// Start of the process at the last successful discovery, if the engine stated whether it publishes events.
     described_start: Option<f64>,
     created_at: Instant,
+    monitor: Monitor,
     /// Time of the latest reading of the metrics.
     metrics_at: Instant,
     /// Latest start of the engine's process according to its metrics, in seconds since the Unix epoch.
@@ -136,6 +139,7 @@ impl Connection {
             may_change_ports: false,
             described_start: None,
             created_at: Instant::now(),
+            monitor: Monitor::default(),
             metrics_at: Instant::now(),
             started_at: None,
             start_spread_seconds: 0.0,
@@ -289,7 +293,7 @@ impl Connection {
         let replica_id = identity.replica.replica_id.clone();
         let counters = self.replicas.add(&replica_id);
         let (updates, received_updates) = mpsc::channel(MAX_QUEUED_UPDATES);
-        let (stats, received_stats) = watch::channel(None);
+        let (stats, received_stats) = watch::channel(Measurements::default());
         let restarted = Arc::new(Notify::new());
         let stop = CancellationToken::new();
         let mut subscription = Subscription::new(
@@ -336,18 +340,33 @@ impl Connection {
         }
     }
 
-    /// Reads the load of all ranks. A later start of the process means that the engine was restarted.
+    /// Reads the engine, or takes the node's reading. Returns `None` if the node has no new one.
+    async fn read(&mut self) -> Option<(EngineReading, Instant)> {
+        match self.cluster.load_reading().filter(|shared| shared.read_at.elapsed() < MAX_READING_AGE) {
+            Some(shared) if shared.read_at <= self.metrics_at => None,
+            Some(shared) => {
+                Some((EngineReading { health: shared.health, metrics: Some(shared.metrics) }, shared.read_at))
+            }
+            None => Some((self.monitor.read(self.settings.api.reader(), self.kind, true).await, Instant::now())),
+        }
+    }
+
+    /// The rank whose heartbeats carry the reading of the whole engine: the first one that is reported.
+    fn first_reported_rank(&self) -> Option<u32> {
+        let order = |rank: &Rank| (rank.counters.reporting.get() == 0, rank.counters.unreachable.get() == 1);
+        self.ranks.iter().min_by_key(|(_, rank)| order(rank)).map(|(number, _)| *number)
+    }
+
+    /// Reads the health and the load of all ranks. A later start of the process means that the engine was restarted.
     async fn read_metrics(&mut self) {
-        let shared = self.cluster.load_reading().filter(|reading| reading.read_at.elapsed() < MAX_READING_AGE);
-        let (metrics, read_at) = match shared {
-            Some(reading) if reading.read_at <= self.metrics_at => return,
-            Some(reading) => (Some(reading.metrics), reading.read_at),
-            None => (self.settings.api.reader().load(self.kind).await.ok().map(Arc::new), Instant::now()),
-        };
+        let Some((reading, read_at)) = self.read().await else { return };
         let seconds = read_at.duration_since(self.metrics_at).as_secs_f64();
         self.metrics_at = read_at;
+        let metrics = reading.metrics.clone();
         let started_at = metrics.as_ref().and_then(|metrics| metrics.started_at);
         let is_reported = self.ranks.values().any(|rank| rank.counters.reporting.get() == 1);
+        let first_reported_rank = self.first_reported_rank();
+        let reading = NumberedReading { number: environment::random(), read_at, reading };
         for (number, rank) in &mut self.ranks {
             rank.counters.elsewhere.set(i64::from(is_reported && rank.counters.unreachable.get() == 1));
             let values = metrics.as_ref().and_then(|metrics| metrics.ranks.get(number));
@@ -357,7 +376,10 @@ impl Connection {
                 rank.counters.silent.set(i64::from(is_silent && !values.is_prefix_caching_off));
             }
             let stats = values.map(|values| rank.tracker.update(values, seconds));
-            rank.stats.send_replace(stats.map(|stats| stats.with_ages(started_at, self.created_at.elapsed())));
+            rank.stats.send_replace(Measurements {
+                stats: stats.map(|stats| stats.with_ages(started_at, self.created_at.elapsed())),
+                reading: (first_reported_rank == Some(*number)).then(|| reading.clone()),
+            });
             rank.counters.prefill_rate.set(rank.tracker.prefill_rate() as i64);
         }
         let Some(started_at) = started_at else { return };
@@ -433,6 +455,8 @@ mod tests {
     use crate::engine_http::EngineApi;
     use clap::{Args, FromArgMatches};
     use prefixd_client::flags::Target;
+    use prefixd_net::http_client::StatusCode;
+    use prefixd_proto::engine::engine_reading::Health;
     use prefixd_test_support::ports::reserve_addr;
     use prefixd_test_support::stub_engine::StubEngine;
     use serde_json::json;
@@ -466,9 +490,14 @@ mod tests {
         let cluster = RemoteCluster::new(Target::from_arg_matches(&flags).unwrap()).unwrap();
         let settings = EngineSettings::new(EngineApi::new(&engine.url(), None).unwrap());
         let mut connection = Connection::new(settings, Arc::new(cluster), Arc::default());
-        for round in 1..=3 {
+        for (round, health) in (1..).zip([Health::Ready, Health::Paused, Health::Unhealthy]) {
             let adapter = format!("adapter-{round}");
-            let models = [json!({"id": "m", "owned_by": "vllm"}), json!({"id": adapter, "parent": "m"})];
+            let model = json!({"id": "m", "owned_by": "vllm", "max_model_len": round});
+            let models = [model, json!({"id": adapter, "parent": "m"})];
+            engine.set_page("/is_paused", json!({"is_paused": health == Health::Paused}));
+            if health == Health::Unhealthy {
+                engine.set_status("/health", StatusCode::SERVICE_UNAVAILABLE);
+            }
             engine.set_page("/v1/models", json!({"data": models}));
             let running = format!("vllm:num_requests_running{{engine=\"0\"}} {round}");
             engine.set_page("/metrics", format!("process_start_time_seconds {round}\n{running}\n"));
@@ -476,7 +505,10 @@ mod tests {
             connection.read_metrics().await;
             let rank = &connection.ranks[&0];
             assert_eq!(rank.identity.borrow().replica.adapters, [adapter]);
-            assert_eq!(rank.stats.borrow().as_ref().unwrap().stats.running_requests, Some(round));
+            assert_eq!(rank.stats.borrow().stats.as_ref().unwrap().stats.running_requests, Some(round));
+            let reading = rank.stats.borrow().reading.as_ref().unwrap().message();
+            assert_eq!((reading.health(), reading.ranks[0].running_requests), (health, Some(round)));
+            assert_eq!(rank.identity.borrow().context_tokens, Some(round.into()));
             let was_restarted = round > 1;
             assert_eq!(rank.restarted.notified().now_or_never().is_some(), was_restarted);
             assert_eq!(connection.discovered_at.is_none(), was_restarted);

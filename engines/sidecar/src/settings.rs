@@ -192,6 +192,7 @@ impl EngineSettings {
             other_names: names.iter().filter(|name| **name != model).take(MAX_OTHER_NAMES).cloned().collect(),
             model_id: model,
             started_at: engine.started_at,
+            context_tokens: engine.context_tokens,
             has_peer_tier: engine.has_peer_tier,
             ranks: u32::try_from(ranks.len()).unwrap_or(u32::MAX),
             first_rank: ranks.keys().next().copied().unwrap_or(rank),

@@ -1,9 +1,10 @@
 //! Load and cache statistics from the metrics page of an engine.
 
 use prefixd_kinds::metrics::RankMetrics;
-use prefixd_proto::engine::CacheCounters;
+use prefixd_kinds::reading::EngineReading;
+use prefixd_proto::engine::{self as wire, CacheCounters};
 use prefixd_proto::inferencecache::ReplicaStats;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 /// Factor by which the sums of a [`StatsTracker`] decay each second.
 const KEPT_PER_SECOND: f64 = 0.98;
@@ -11,6 +12,40 @@ const KEPT_PER_SECOND: f64 = 0.98;
 const KV_PRESSURE_THRESHOLD: f32 = 0.8;
 /// Highest pressure. With a pressure of 1, an engine's score would be 0, and lookups would omit its cache.
 const MAX_PRESSURE: f32 = 0.9;
+
+/// What the heartbeats of a replica take from the latest reading of its engine.
+#[derive(Clone, Debug, Default)]
+pub struct Measurements {
+    /// `None` if the reading has no metrics of the replica.
+    pub stats: Option<EngineStats>,
+    /// Set for one replica of the engine.
+    pub reading: Option<NumberedReading>,
+}
+
+/// A reading, as heartbeats repeat it until the next one.
+#[derive(Clone, Debug)]
+pub struct NumberedReading {
+    /// Differs from the number of the previous reading.
+    pub number: u64,
+    /// When the reading was taken.
+    pub read_at: Instant,
+    /// The engine's health and metrics.
+    pub reading: EngineReading,
+}
+
+impl NumberedReading {
+    /// Returns the message for a heartbeat that is sent now.
+    pub fn message(&self) -> wire::EngineReading {
+        let age = self.read_at.elapsed();
+        let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+        let message = self.reading.to_message(unix_seconds() - age.as_secs_f64());
+        wire::EngineReading { number: self.number, age_ms, ..message }
+    }
+}
+
+fn unix_seconds() -> f64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
+}
 
 /// What a heartbeat takes from the metrics of a replica.
 #[derive(Clone, Debug)]
@@ -25,7 +60,7 @@ impl EngineStats {
     /// Sets the age of the counters from the start of the engine's process, in seconds since the Unix epoch, and
     /// the time for which they have been read.
     pub fn with_ages(mut self, started_at: Option<f64>, read_for: std::time::Duration) -> Self {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+        let now = unix_seconds();
         if let Some(counters) = &mut self.counters {
             counters.age_ms = started_at.filter(|at| *at <= now).map(|at| ((now - at) * 1_000.0) as u64);
             counters.producer_age_ms = u64::try_from(read_for.as_millis()).ok();

@@ -205,6 +205,13 @@ impl View {
         }
     }
 
+    /// Calls `each` with the registered engines of all tenants.
+    pub fn for_each_registration(&self, mut each: impl FnMut(&RegisteredEngine)) {
+        for shared in self.tables.engines.load().iter() {
+            each(&shared.engine);
+        }
+    }
+
     /// Number of entries of a replica, in all tiers.
     pub fn entries_of(&self, id: &ReplicaId) -> u64 {
         let guard = self.tables.names.guard();

@@ -14,8 +14,11 @@ pub trait AdminExtension: Send + Sync + 'static {
     fn engine_counts(&self) -> EngineCounts;
 
     /// Answers ReadJournal with a JSON document: about the inference request `request_id`, or else a summary
-    /// of the journal. Returns `None` if the journal doesn't contain that id. Blocks.
-    fn read_journal(&self, request_id: Option<&str>) -> Option<String>;
+    /// of the journal. Blocks.
+    ///
+    /// # Errors
+    /// The journal doesn't contain that id, or the node records no requests.
+    fn read_journal(&self, request_id: Option<&str>) -> Result<String, Status>;
 
     /// Describes a ManageEngines call for the audit log; `None` if it only reads the state of the engines.
     fn describe_change(&self, request: &ManageEnginesRequest) -> Option<String>;

@@ -87,10 +87,7 @@ impl Node {
     pub(super) fn admin_extension(&self) -> Result<Arc<dyn AdminExtension>, Status> {
         match self.inner.admin_extension.get() {
             None => Err(Status::unavailable("the node is starting")),
-            Some(None) => Err(Status::failed_precondition(
-                "this node runs only the index service, and the command needs a node that runs the router; \
-                 `prefixd ctl replicas` lists the engines in the index",
-            )),
+            Some(None) => Err(Status::unimplemented("this node was built without the router")),
             Some(Some(extension)) => extension.upgrade().ok_or_else(|| Status::unavailable("the node is stopping")),
         }
     }

@@ -2,8 +2,8 @@
 //!
 //! `prefixd-routing` chooses engines, and knows nothing of Raft or of the process. This crate gives it its
 //! [`settings`], its ports (`frontends`), the pods of its pools (`pods`) and the KV cache events of its engines
-//! (`subscribe`), and adds its part to the node's metrics and [`overview`]. Without settings, it
-//! starts the router at the first call of Choose (`on_demand`). Start reading at [`start()`].
+//! (`subscribe`), and adds its part to the node's metrics and [`overview`]. Without settings, the router
+//! contacts no engine, and serves only Choose and the commands for engines. Start reading at [`start()`].
 
 mod affinity_file;
 mod choose;
@@ -11,7 +11,6 @@ mod engine_admin;
 mod frontends;
 mod inference_pool;
 mod metrics;
-mod on_demand;
 pub mod overview;
 mod pd_route;
 mod pods;

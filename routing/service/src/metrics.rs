@@ -20,7 +20,7 @@ impl Collector for RouterCollector {
 }
 
 /// Encodes all metrics of a router.
-pub(crate) fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fmt::Result {
+fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fmt::Result {
     let tokenizers = router.tokenizer().states();
     gauges(
         encoder,

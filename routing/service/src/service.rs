@@ -45,8 +45,8 @@ pub(crate) struct RouterService {
     pub(crate) choose: ChooseApi,
     pub(crate) admin: Arc<EngineAdmin>,
     pub(crate) history: Arc<History>,
-    /// Metrics of the engines to which this node subscribes.
-    pub(crate) subscribed: Arc<Replicas>,
+    /// Metrics of the engines to which this node subscribes; `None` if it may contact none.
+    pub(crate) subscribed: Option<Arc<Replicas>>,
     pub(crate) pods: Pods,
     pub(crate) pod_watches: Mutex<PodWatches>,
     /// See [`RouterSettings::missing_frontend`].
@@ -66,7 +66,9 @@ impl Chooser for RouterService {
 
     fn register_metrics(&self, registry: &mut Registry) {
         registry.register_collector(Box::new(RouterCollector(Arc::clone(&self.router))));
-        Arc::clone(&self.subscribed).register(registry);
+        if let Some(subscribed) = &self.subscribed {
+            Arc::clone(subscribed).register(registry);
+        }
     }
 
     fn recent_prompts(&self, replica: &ReplicaId) -> Vec<RecentPrompt> {
@@ -201,16 +203,22 @@ impl AdminExtension for RouterService {
     }
 
     fn engine_counts(&self) -> EngineCounts {
+        if !self.router.pools().config().may_contact_engines {
+            return EngineCounts::default();
+        }
         let how_to_connect = "list an engine in --engines, or connect it with `prefixd sidecar`".to_owned();
         EngineCounts { how_to_connect, ..self.router.engine_counts() }
     }
 
-    fn read_journal(&self, request_id: Option<&str>) -> Option<String> {
+    fn read_journal(&self, request_id: Option<&str>) -> Result<String, Status> {
+        engine_admin::require_journal(&self.router)?;
         let journal = self.router.journal();
-        match request_id {
-            Some(id) => serde_json::to_string(&ExplainedRequest::from(journal.find(id)?)).ok(),
-            None => serde_json::to_string(&journal.summary(RECENT)).ok(),
-        }
+        let unknown = || Status::not_found("the request is not among the latest or the slowest; see the access log");
+        let json = match request_id {
+            Some(id) => serde_json::to_string(&ExplainedRequest::from(journal.find(id).ok_or_else(unknown)?)),
+            None => serde_json::to_string(&journal.summary(RECENT)),
+        };
+        json.map_err(engine_admin::internal)
     }
 
     fn describe_change(&self, request: &ManageEnginesRequest) -> Option<String> {

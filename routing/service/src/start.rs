@@ -2,7 +2,6 @@
 
 use crate::affinity_file::AffinityFile;
 use crate::frontends::Frontends;
-use crate::on_demand::OnDemandRouter;
 use crate::overview::History;
 use crate::pods::{PodWatches, Pods};
 use crate::service::RouterService;
@@ -18,7 +17,7 @@ use prefixd_routing::journal::{AccessLog, JournalConfig, TraceRecorder};
 use prefixd_routing::router::{Router, RouterConfig};
 use prefixd_routing::{Freshness, IndexView, MemoryLimits, ReadIndex};
 use prefixd_server::config::memory::node_bytes;
-use prefixd_server::extension::Started;
+use prefixd_server::extension::{Extension, Started};
 use prefixd_server::health::MAX_START_DELAY;
 use prefixd_server::live::Restore;
 use prefixd_server::startup::host::Host;
@@ -31,7 +30,7 @@ const EVENT_BACKLOG_TIME: Duration = Duration::from_secs(3);
 /// Shortest time without a leader for which the router still uses the registered engines.
 const REGISTRATIONS_TRUSTED_FOR: Duration = Duration::from_secs(60);
 
-/// Starts the router in a node. Without any of its settings, the router starts at the first call of Choose.
+/// Starts the router in a node. Without any of its settings, the parts that connect to engines are left out.
 ///
 /// # Errors
 /// A thread, a certificate, the trace or the access log can't be created, or a pool needs Kubernetes and there is none.
@@ -41,11 +40,7 @@ pub fn start(host: Host<'_>) -> BoxFuture<'_, anyhow::Result<Started>> {
 
 async fn start_parts(host: Host<'_>) -> anyhow::Result<Started> {
     let settings = RouterSettings::parse(host.config.raw())?;
-    if host.config.extension.is_none() {
-        let config = router_config(&host, &settings, &Pods::default())?;
-        let chooser = Arc::new(OnDemandRouter::new(index_reader(&host), config, host));
-        return Ok(Started { chooser, extension: None });
-    }
+    let has_settings = host.config.extension.is_some();
     let data_dir = &host.config.settings.data_dir;
     let engines_thread = PortRuntime::start("engines")?;
     let pods = Pods::default();
@@ -64,26 +59,28 @@ async fn start_parts(host: Host<'_>) -> anyhow::Result<Started> {
     let restoring = restore_live_state(Arc::clone(&router), affinity, restore);
     tokio::spawn(lifecycle.closing.clone().run_until_cancelled_owned(restoring));
 
-    let warming_up = index.health.delay_readiness("preparing to tokenize prompts").drop_guard();
-    let warm_up = warm_up::run(Arc::clone(&router), node.clone(), settings.default_tenant.clone(), is_successor);
-    engines_thread.handle().spawn(async move {
-        warm_up.await;
-        drop(warming_up);
-    });
-
     let history = Arc::new(History::default());
-    engines_thread.handle().spawn(Arc::clone(&history).record(Arc::clone(&router)));
-    tasks.threads.push(engines_thread);
-
     let admin = engine_admin::new(node, &router);
-    let frontends = Frontends { config, settings: &settings, index, lifecycle, router: &router, admin: &admin };
-    frontends.start(listeners, pages, responding, tasks).await?;
+    let subscribed = has_settings.then(Arc::<Replicas>::default);
+    let engines_runtime = engines_thread.handle().clone();
+    tasks.threads.push(engines_thread);
+    if let Some(subscribed) = &subscribed {
+        let warming_up = index.health.delay_readiness("preparing to tokenize prompts").drop_guard();
+        let warm_up = warm_up::run(Arc::clone(&router), node.clone(), settings.default_tenant.clone(), is_successor);
+        engines_runtime.spawn(async move {
+            warm_up.await;
+            drop(warming_up);
+        });
+        engines_runtime.spawn(Arc::clone(&history).record(Arc::clone(&router)));
 
-    let subscribe_thread = PortRuntime::start("subscribe")?;
-    let subscribed = Arc::new(Replicas::default());
-    let subscribers = Subscribers::new(index, Arc::clone(&router), data_dir, Arc::clone(&subscribed));
-    tasks.writers.spawn_on(subscribers.run(lifecycle.writers_stopping.clone()), subscribe_thread.handle());
-    tasks.threads.push(subscribe_thread);
+        let frontends = Frontends { config, settings: &settings, index, lifecycle, router: &router, admin: &admin };
+        frontends.start(listeners, pages, responding, tasks).await?;
+
+        let subscribe_thread = PortRuntime::start("subscribe")?;
+        let subscribers = Subscribers::new(index, Arc::clone(&router), data_dir, Arc::clone(subscribed));
+        tasks.writers.spawn_on(subscribers.run(lifecycle.writers_stopping.clone()), subscribe_thread.handle());
+        tasks.threads.push(subscribe_thread);
+    }
 
     let service = Arc::new(RouterService {
         choose: ChooseApi::new(Arc::clone(&router)),
@@ -96,7 +93,8 @@ async fn start_parts(host: Host<'_>) -> anyhow::Result<Started> {
         missing_frontend: settings.missing_frontend(),
         stopping: lifecycle.stopping.clone(),
     });
-    Ok(Started { chooser: service.clone(), extension: Some(service) })
+    let extension = has_settings.then(|| Arc::clone(&service) as Arc<dyn Extension>);
+    Ok(Started { chooser: service, extension })
 }
 
 /// Converts the settings, and opens the access log and the trace.
@@ -121,7 +119,6 @@ fn router_config(host: &Host<'_>, settings: &RouterSettings, pods: &Pods) -> any
             key: Arc::new(move || credentials.authorization(ENGINE_KEY_FLAG).map(Arc::from)),
             replica_timeout: host.config.settings.replica_timeout,
         },
-        is_on_demand: host.config.extension.is_none(),
         admission: settings.admission(&host.lifecycle.stopping),
         journal: JournalConfig {
             node: host.config.node_name.as_str().into(),

@@ -61,7 +61,7 @@ impl<'a> Command<'a> {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let key = engine.key();
         let Some(url) = &engine.url else {
-            let message = "the node may not contact this engine".to_owned();
+            let message = "this node doesn't contact the engine: name its network in --engine-networks".to_owned();
             return CommandResult { engine: engine.id.to_string(), ok: false, status: None, message };
         };
         let mut request = client.post(url, path, body.to_string()).authorization(key.as_deref());

@@ -192,6 +192,7 @@ impl Fleet {
     fn report(&self, member: &Member, occupancies: &BTreeMap<Arc<str>, Occupancy>) -> EngineDescription {
         let engine = &member.engine;
         let sidecar = member.sidecar.as_ref().filter(|_| !engine.is_listed());
+        let is_gone = member.replicas.values().all(|replica| replica.is_gone);
         let mut report = EngineDescription {
             id: Some(engine.id.to_string()),
             name: sidecar.map_or_else(|| engine.given_name(), ToString::to_string),
@@ -200,7 +201,7 @@ impl Fleet {
             source: Some(self.source(member).to_owned()),
             kind: Some(engine.kind().name().to_owned()),
             model: member.replicas.values().find_map(|replica| replica.base_model()),
-            condition: Some(engine.condition().as_str().to_owned()),
+            condition: Some(if is_gone { "shut_down" } else { engine.condition().as_str() }.to_owned()),
             ..EngineDescription::default()
         };
         let mut used_us = 0;

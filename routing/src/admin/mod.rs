@@ -262,6 +262,11 @@ impl EngineAdmin {
         if pool.is_none() && is_member && (role.is_some() || !has_sidecar_only) {
             return self.commit(tenant, &known, Change::Add { pool: None, role }).await;
         }
+        if !self.router.pools().config().may_contact_engines {
+            let message =
+                "this node contacts no engine: start a sidecar for the engine, or give the nodes --engine-networks";
+            return Err(AdminError::Invalid(message.into()));
+        }
         if !tenant.is_default_tenant() {
             return Err(AdminError::Invalid(
                 "only the default tenant has pools; other tenants add engines with sidecars".into(),

@@ -14,12 +14,12 @@ pub(super) fn check(fleet: &Fleet, name: &str) -> Result<(), AdminError> {
     let mut may_be_starting = false;
     for (_, replica) in fleet.pools.members() {
         let engine = &replica.engine;
-        let is_healthy = engine.condition() == Condition::Healthy;
+        let is_healthy = engine.condition() == Condition::Healthy && !replica.is_gone;
         if fleet.has_name(engine, name) {
             if is_healthy && engine.service().allows_requests(fleet.now_us) {
                 leaving.push(&**replica);
             }
-        } else if engine.service() == Service::Active {
+        } else if engine.service() == Service::Active && !replica.is_gone {
             may_be_starting |= !is_healthy;
             if is_healthy {
                 staying.push(&**replica);

@@ -5,12 +5,13 @@
 
 use crate::Reason;
 use crate::api::tickets::{SWEEP_INTERVAL, Tickets};
+use crate::engines::failures::Observer;
 use crate::engines::names::EngineNames;
 use crate::engines::pool::Replica;
 use crate::request::body::RequestBody;
 use crate::router::request::{ChooseCall, Frontend, NO_ENGINES, RouteRequest};
 use crate::router::route::{DESTINATION, Route, rank_headers, reason_of};
-use crate::router::ticket::{NO_RESPONSE, Observer, Ticket};
+use crate::router::ticket::{NO_RESPONSE, Ticket};
 use crate::router::{IndexLookup, Router};
 use bytes::Bytes;
 use prefixd_net::keys::ClientId;
@@ -190,7 +191,7 @@ fn apply(ticket: &mut Ticket, event: Event, progress: &Progress) {
             let status = u16::try_from(progress.status).ok().filter(|status| *status >= 300);
             ticket.fail(status.unwrap_or(NO_RESPONSE));
         }
-        Event::Cancelled => ticket.cancel(),
+        Event::Cancelled => ticket.abandon(),
     }
     if !progress.response_id.is_empty() {
         ticket.stored_response(&progress.response_id);

@@ -1,13 +1,15 @@
 //! The observed state of one engine: its health, its load, and the models that it serves.
 
 pub(super) mod features;
+mod outcomes;
 mod polling;
+mod reading;
 mod tiers;
 mod uncontacted;
 
 use crate::engines::backoff::Backoff;
 use crate::engines::discovery::Discovered;
-use crate::engines::failures::{Blame, Failures, Outcomes};
+use crate::engines::failures::{Failures, Outcomes};
 use crate::engines::health::{Caller, Canary, Condition, Health, Silence};
 use crate::engines::load::{Load, RankLoad};
 use crate::engines::probe::{NoModels, Probe};
@@ -18,23 +20,21 @@ use crate::pick::{LoadReport, Reading};
 use features::Features;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use prefixd_kinds::models::ServedModel;
+use prefixd_kinds::reading::Monitor;
 use prefixd_kinds::{Kind, LoadReading, Usage};
 use prefixd_net::BaseUrl;
 use prefixd_net::http_client::HttpClient;
-use prefixd_routing_protocols::live;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
+use uncontacted::Stated;
 
 /// Time for which an engine keeps the operator's key after it has left the pools, for requests that are being routed to
 /// it.
 const UNLISTED_GRACE: Duration = Duration::from_secs(5);
-/// Replaces the condition in a message about one failed request.
-const FAILED_REQUEST: &str = "failed_request";
 /// Longest prompt in a usage that is believed.
 const MAX_PROMPT_TOKENS: u32 = 2 << 20;
 /// How often the list of models is read.
@@ -86,11 +86,13 @@ struct State {
     /// A new key of the operator, which replaces `key` unless the engine accepts only `key`.
     next_key: Option<Arc<str>>,
     health: Health,
+    /// The outcomes that the proxy has seen, and those that gateways have reported.
     outcomes: Outcomes,
+    reported_outcomes: Outcomes,
     load: Load,
+    monitor: Monitor,
     reading: Option<LoadReading>,
-    /// The ranks according to heartbeats, if the node reads no metrics.
-    stated_ranks: Range<u32>,
+    stated: Stated,
     rank_numbers: RankNumbers,
     /// True if a real request has succeeded since `rank_numbers` was set.
     are_rank_numbers_confirmed: bool,
@@ -131,7 +133,9 @@ enum RankNumbers {
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct EngineView {
     pub(crate) condition: Condition,
-    pub(crate) failures: Failures,
+    /// The failures that the proxy has seen, and those that gateways have reported.
+    pub(super) failures: Failures,
+    pub(super) reported_failures: Failures,
     pub(crate) silence: Silence,
     /// See [`Health::is_overdue`].
     is_overdue: bool,
@@ -279,50 +283,11 @@ impl Engine {
             keeps_failing: state.health.keeps_failing(),
             is_overdue: state.health.is_overdue(now),
             failures: state.outcomes.failures(self.age_us(now)),
+            reported_failures: state.reported_outcomes.failures(self.age_us(now)),
             service: state.service,
             down_at: state.health.down_at,
             load: state.load.report(rank),
         }
-    }
-
-    /// Records that the engine has computed the prompt of a request.
-    pub(crate) fn record_success(&self, now: Instant) {
-        self.update(|state| {
-            state.health.record_success(now);
-            state.outcomes.record_success(self.age_us(now));
-            state.are_rank_numbers_confirmed = matches!(state.rank_numbers, RankNumbers::Local | RankNumbers::Global);
-        });
-    }
-
-    /// Records that the engine has answered a request that another engine failed.
-    pub(crate) fn record_answered_retry(&self) {
-        self.state.lock().outcomes.has_answered_retry = true;
-    }
-
-    /// Counts a failed request against the engine.
-    pub(crate) fn blame(&self, blame: Blame) {
-        self.state.lock().outcomes.record_failure(self.age_us(Instant::now()), blame);
-    }
-
-    /// See [`Outcomes::confirm_failure`].
-    pub(crate) fn confirm_failure(&self) {
-        self.state.lock().outcomes.confirm_failure(self.age_us(Instant::now()));
-    }
-
-    /// Takes back the blame for a request that failed at a time, and that other engines have failed too.
-    pub(crate) fn withdraw_blame(&self, blame: Blame, failed_at: Instant) {
-        self.state.lock().outcomes.withdraw_failure(self.age_us(Instant::now()), self.age_us(failed_at), blame);
-    }
-
-    /// Records that the engine has called a request invalid.
-    pub(crate) fn record_rejection(&self) {
-        let outcomes = &mut self.state.lock().outcomes;
-        outcomes.rejections_in_a_row = outcomes.rejections_in_a_row.saturating_add(1);
-    }
-
-    /// True if the engine has called several requests invalid, and answered none in between.
-    pub(crate) fn keeps_rejecting(&self) -> bool {
-        self.state.lock().outcomes.rejections_in_a_row > 1
     }
 
     /// Records a token of a stream.
@@ -333,14 +298,18 @@ impl Engine {
     }
 
     /// Judges the engine's progress. `prefill_tokens` gives the uncached tokens of the longest prompt that it may be
-    /// computing.
-    pub(super) fn review(&self, now: Instant, prefill_tokens: impl FnOnce() -> u32) {
+    /// computing, and `has_working_peer` whether another engine of its model works.
+    pub(super) fn review(
+        &self,
+        now: Instant,
+        prefill_tokens: impl FnOnce() -> u32,
+        has_working_peer: impl FnOnce() -> bool,
+    ) {
         if self.has_streamed.swap(false, Ordering::Relaxed) {
             self.update(|state| state.health.record_progress(now));
         }
         if !self.may_be_contacted() {
-            self.update(|state| state.health.expire_ejection(now));
-            return;
+            return self.review_without_canaries(now, has_working_peer);
         }
         let needs_review = self.health().needs_review(now);
         if needs_review {
@@ -357,7 +326,8 @@ impl Engine {
     /// Numbers of the data-parallel ranks in the engine's metrics or heartbeats; empty if they aren't known.
     pub(crate) fn ranks(&self) -> Vec<u32> {
         let state = self.state.lock();
-        if self.may_be_contacted() { state.load.ranks() } else { state.stated_ranks.clone().collect() }
+        let in_metrics = state.load.ranks();
+        if state.stated.ranks.len() > in_metrics.len() { state.stated.ranks.clone().collect() } else { in_metrics }
     }
 
     /// The load of a rank, or of the only one, according to the engine's metrics.
@@ -371,19 +341,19 @@ impl Engine {
     }
 
     /// Cluster time at which the engine's process started, in microseconds; 0 if its metrics don't show that.
-    pub(super) fn started_us(&self) -> u64 {
+    pub(crate) fn started_us(&self) -> u64 {
         self.state.lock().load.started_us
     }
 
     /// See [`Load::reading`].
-    pub(super) fn reading(&self, rank: Option<u32>) -> Option<Reading> {
+    pub(crate) fn reading(&self, rank: Option<u32>) -> Option<Reading> {
         self.state.lock().load.reading(rank)
     }
 
     /// The number by which a request names a rank; `None` while that isn't known, so that the engine chooses.
     pub(crate) fn rank_in_request(&self, rank: u32) -> Option<u32> {
         let state = self.state.lock();
-        let first_stated = (state.stated_ranks.len() > 1).then_some(state.stated_ranks.start);
+        let first_stated = (state.stated.ranks.len() > 1).then_some(state.stated.ranks.start);
         // Without a way to test the numbers, the node assumes what `local_rank` tells gateways.
         let numbers = if self.may_be_contacted() { state.rank_numbers } else { RankNumbers::Local };
         match (state.load.first_of_several_ranks().or(first_stated), numbers) {
@@ -437,44 +407,6 @@ impl Engine {
     /// Evidence about the engine's health.
     pub(crate) fn health(&self) -> MappedMutexGuard<'_, Health> {
         MutexGuard::map(self.state.lock(), |state| &mut state.health)
-    }
-
-    /// The fault to publish to other nodes. An engine that was never reached is excluded, since the problem may be
-    /// local to this node.
-    pub(crate) fn fault(&self) -> Option<live::Health> {
-        let condition = Some(self.condition()).filter(|condition| Condition::SHARED.contains(condition))?;
-        Some(live::Health { engine: self.id.to_string(), condition: condition.as_str().to_owned() })
-    }
-
-    /// Returns the engine's fault if the other nodes don't know it yet.
-    pub(super) fn take_new_fault(&self) -> Option<live::Health> {
-        let mut state = self.state.lock();
-        let condition = state.health.condition();
-        let is_new = std::mem::replace(&mut state.shared_condition, condition) != condition;
-        if !is_new && std::mem::take(&mut state.outcomes.has_unshared_failure) {
-            return Some(live::Health { engine: self.id.to_string(), condition: FAILED_REQUEST.to_owned() });
-        }
-        drop(state);
-        is_new.then(|| self.fault())?
-    }
-
-    /// Records a fault that another node has found. A new condition has the engine probed at once.
-    pub(crate) fn record_peer_fault(&self, fault: &live::Health) {
-        if fault.condition == FAILED_REQUEST {
-            self.state.lock().outcomes.failed_at_peers.add(self.age_us(Instant::now()), 1.0);
-            return;
-        }
-        let Some(condition) = Condition::SHARED.into_iter().find(|one| one.as_str() == fault.condition) else { return };
-        self.update(|state| {
-            if state.health.condition() != condition {
-                state.health.record_peer_fault(condition, Instant::now());
-                if !self.may_be_contacted() && condition == Condition::Ejected {
-                    state.health.eject_unverified(Instant::now());
-                }
-                state.shared_condition = state.health.condition();
-                state.probed_at = None;
-            }
-        });
     }
 
     /// Whether the engine lists `name` as a model or an adapter; `None` if its models are unknown.
@@ -723,11 +655,8 @@ impl Engine {
         match after.problem() {
             _ if before == after => {}
             Some(problem) => tracing::warn!(engine = %self.id, condition = after.as_str(), "an engine {problem}"),
-            None if !self.may_be_contacted() => tracing::info!(engine = %self.id, "an engine is no longer ejected"),
-            None if before != Condition::Unknown => {
-                tracing::info!(engine = %self.id, "an engine is healthy again")
-            }
-            None => {}
+            None if before == Condition::Unknown => {}
+            None => tracing::info!(engine = %self.id, "an engine gets requests again"),
         }
     }
 }

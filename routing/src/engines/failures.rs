@@ -11,6 +11,16 @@ const MIN_FAILURES: f64 = 2.5;
 const TOLERATED_SHARE: f64 = 0.2;
 const PEER_FACTOR: f64 = 1.5;
 
+/// Who sees the response to a request.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Observer {
+    /// A gateway, on whose reports a frontend depends. The request may outlast its ticket. The node can't verify these
+    /// reports, so they don't count for the proxy, where other tenants may share the engine.
+    Gateway,
+    /// The proxy. The request ends with its ticket, and the proxy assigns the blame for a failure after its retries.
+    Proxy,
+}
+
 /// How sure it is that a failure is the engine's fault, and not the request's.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Blame {
@@ -112,6 +122,10 @@ impl Failures {
         let mut shares: Vec<f64> = all.map(|one| one.share).collect();
         shares.sort_unstable_by(f64::total_cmp);
         TOLERATED_SHARE + PEER_FACTOR * shares[(shares.len() - 1) / 2]
+    }
+
+    pub(super) fn worse(self, other: Self) -> Self {
+        if other.share > self.share { other } else { self }
     }
 
     pub(super) fn exceed(self, limit: f64) -> bool {

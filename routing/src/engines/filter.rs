@@ -2,7 +2,7 @@
 
 use crate::Reason;
 use crate::engines::engine::{EngineView, Serves};
-use crate::engines::failures::Failures;
+use crate::engines::failures::{Failures, Observer};
 use crate::engines::health::Condition;
 use crate::engines::name_set::NameSet;
 use crate::engines::networks::items;
@@ -176,6 +176,10 @@ pub(crate) struct Filters {
     pub(crate) now_us: u64,
     /// True if the gateway says that the replicas are ready.
     pub(crate) are_ready: bool,
+    /// True if the request names its engines, so that it may get one that is gone.
+    pub(crate) are_named: bool,
+    /// Whose reports of failed requests count. Those of the proxy always do.
+    pub(crate) observer: Observer,
     /// Waiting requests from which an engine gets no more; 0 for no limit.
     pub(crate) max_waiting_requests: u32,
     /// True if a draining engine is as good as any other until its deadline.
@@ -256,6 +260,9 @@ impl Filters {
         let now = Instant::now();
         let mut all = Vec::with_capacity(replicas.len());
         for replica in replicas.iter().filter(|replica| has_role(replica, phase)) {
+            if replica.is_gone && !self.are_named {
+                continue;
+            }
             let view = replica.engine.view(replica.rank, now);
             if !view.service.allows_requests(self.now_us) {
                 continue;
@@ -265,7 +272,11 @@ impl Filters {
                 confidence = confidence.max(Confidence::Possible);
             }
             let is_below_queue_limit = self.is_below_queue_limit(replica, &view);
-            all.push(Rated { replica, confidence, failures: view.failures, is_below_queue_limit });
+            let failures = match self.observer {
+                Observer::Proxy => view.failures,
+                Observer::Gateway => view.failures.worse(view.reported_failures),
+            };
+            all.push(Rated { replica, confidence, failures, is_below_queue_limit });
         }
         let working = all.iter().filter(|one| one.confidence == Confidence::Works);
         let limit = Failures::limit(working.map(|one| one.failures));

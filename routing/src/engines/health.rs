@@ -8,12 +8,15 @@
 //! Suspicion stops new requests within seconds, since a mistake costs little. Running requests are given up only after
 //! a much longer [`Silence`].
 //!
-//! An engine that the node may not contact has neither probes nor canaries. Several failed requests in a row eject it
-//! for a fixed time, after which real requests test it.
+//! The sidecar probes an engine that the node may not contact, and nobody sends it canaries. Several failed requests in
+//! a row eject it for a fixed time, after which real requests test it. They also show whether it has stalled (`stall`).
 
+mod stall;
 #[cfg(test)]
 mod tests;
 
+use prefixd_kinds::reading::EngineHealth;
+use stall::Stall;
 use std::sync::Arc;
 use std::time::Duration;
 use strum::IntoStaticStr;
@@ -82,10 +85,23 @@ pub enum Condition {
     Paused,
     /// The engine passes probes, but makes no progress on its requests.
     NoProgress,
-    /// It passes probes, but failed a canary. If it gets neither, it failed several requests.
+    /// It passes probes, but failed a canary. If it gets no canaries, it failed several requests.
     Ejected,
     /// It finishes its running requests, but has aborted a new request and then failed a canary.
     Stopping,
+}
+
+impl From<EngineHealth> for Condition {
+    fn from(health: EngineHealth) -> Self {
+        match health {
+            EngineHealth::Ready => Self::Healthy,
+            EngineHealth::Unreachable => Self::Unreachable,
+            EngineHealth::Hanging => Self::Hanging,
+            EngineHealth::Unhealthy => Self::Unhealthy,
+            EngineHealth::Asleep => Self::Asleep,
+            EngineHealth::Paused => Self::Paused,
+        }
+    }
 }
 
 impl Condition {
@@ -152,6 +168,8 @@ pub(crate) struct Activity {
     pub(crate) counts_tokens: bool,
     /// True if requests run or wait.
     pub(crate) has_work: bool,
+    /// True if every rank has work, and a counter that would show its progress hasn't risen since the last probe.
+    pub(crate) is_stuck: bool,
 }
 
 /// The values that a canary copies from the request that made an engine suspect. The engine has received both before.
@@ -178,6 +196,8 @@ pub(crate) struct Health {
     /// When a probe last found the engine's process dead or stuck.
     pub(super) down_at: Option<Instant>,
     progress_at: Option<Instant>,
+    /// When the engine last passed a probe.
+    passed_at: Option<Instant>,
     /// When the metrics last showed progress and an empty queue.
     pub(crate) all_running_at: Option<Instant>,
     /// Requests whose responses this node sees.
@@ -191,6 +211,8 @@ pub(crate) struct Health {
     /// When the metrics last showed that nothing is computed.
     idle_at: Option<Instant>,
     is_stalled: bool,
+    /// Takes the place of `is_stalled` if the engine gets no canaries.
+    pub(crate) stall: Stall,
     has_failed_request: bool,
     has_lost_request: bool,
     /// Requests that have failed since the last success, if the engine gets no canaries.
@@ -211,7 +233,7 @@ pub(crate) struct Health {
 impl Health {
     pub(crate) fn condition(&self) -> Condition {
         match self.probed {
-            Condition::Healthy if self.is_stalled => Condition::NoProgress,
+            Condition::Healthy if self.is_stalled || self.stall.is_avoided() => Condition::NoProgress,
             Condition::Healthy if self.missing_passes > 0 && self.has_aborted => Condition::Stopping,
             Condition::Healthy if self.missing_passes > 0 => Condition::Ejected,
             probed => probed,
@@ -234,11 +256,23 @@ impl Health {
         if matches!(found, Condition::Unreachable | Condition::Unhealthy) || self.probed == Condition::Hanging {
             self.record_down(now);
         }
+        if found == Condition::Healthy {
+            self.passed_at = Some(now);
+        }
         if matches!(found, Condition::Unreachable | Condition::Paused) {
             // The work has ended with the process, or isn't expected to advance.
             self.is_stalled = false;
+            self.stall.are_counters_stuck = false;
+            self.stall.record_progress();
             self.silent_since = (self.open_requests > 0).then_some(now);
         }
+    }
+
+    /// Assumes that an engine which nobody probes is healthy, until its requests show otherwise.
+    pub(super) fn forget_probes(&mut self) {
+        self.probed = Condition::Healthy;
+        self.timeouts = 0;
+        self.stall.are_counters_stuck = false;
     }
 
     /// Records that the engine's process is dead or stuck, without a change of its condition.
@@ -266,6 +300,7 @@ impl Health {
 
     /// Records the engine's metrics.
     pub(crate) fn record_activity(&mut self, activity: Activity, now: Instant) {
+        self.stall.are_counters_stuck = activity.is_stuck;
         if activity.has_advanced {
             self.record_progress(now);
             return;
@@ -314,6 +349,7 @@ impl Health {
         self.progress_at = Some(now);
         self.idle_at = None;
         self.is_stalled = false;
+        self.stall.record_progress();
         self.has_lost_request = false;
         self.silent_since = Some(now);
         self.prefill = Duration::ZERO;
@@ -382,6 +418,11 @@ impl Health {
     /// When the engine last computed something.
     pub(super) fn progress_at(&self) -> Option<Instant> {
         self.progress_at
+    }
+
+    /// When the engine last computed something or passed a probe.
+    pub(super) fn alive_at(&self) -> Option<Instant> {
+        self.progress_at.max(self.passed_at)
     }
 
     /// Records a request that the engine aborted before its first token.

@@ -3,18 +3,18 @@
 
 use crate::engines::addresses::Addresses;
 use crate::engines::config::{DEFAULT_POOL, DefinedPools, EngineConfig};
+use crate::engines::departures::{Former, SeenRegistrations};
 use crate::engines::discovery::{Directories, Discovered, DiscoveredPools};
 use crate::engines::dns::{Hosts, unresolved_finding};
 use crate::engines::engine::Engine;
-use crate::engines::former::SeenRegistrations;
 use crate::engines::large_pool::{LargePool, Memo, PoolKey};
 use crate::engines::load::RankLoad;
 use crate::engines::matches::Scope;
 use crate::engines::name_set::normalized;
 use crate::engines::overrides;
-use crate::engines::pool::{Loads, Registered, Replica, Reports, Standing, incomplete_since_us};
-use crate::engines::producers::UnregisteredReplicas;
+use crate::engines::pool::{Loads, Registered, Replica, Reports, Standing, incomplete_since_us, is_heartbeat_overdue};
 use crate::engines::roles::Roles;
+use crate::engines::scan::IndexScan;
 use crate::engines::service::Service;
 use crate::{Freshness, IndexView};
 use arc_swap::ArcSwap;
@@ -33,8 +33,6 @@ use tokio::time::Instant;
 /// remembered.
 const MAX_NAMED_ENDPOINTS: usize = 4_096;
 const NAMED_LIMIT: Duration = Duration::from_secs(60);
-/// Maximum number of ranks of an engine that are taken from a heartbeat.
-const MAX_STATED_RANKS: u32 = 256;
 
 /// The engines of a tenant.
 pub(crate) struct Inventory {
@@ -55,7 +53,7 @@ pub(crate) struct Inventory {
     /// By [`Engine::id`].
     named: Mutex<HashMap<Arc<str>, NamedEndpoint>>,
     seen: Mutex<SeenRegistrations>,
-    unregistered: Arc<UnregisteredReplicas>,
+    scan: Arc<IndexScan>,
 }
 
 /// An endpoint that only gateways have named.
@@ -96,6 +94,8 @@ pub(crate) struct Pools {
     /// Further members of the default pool for gateways that send the request themselves, and that can use a replica id:
     /// replicas without an address or a registration. The proxy and the endpoint picker never choose them.
     pub(crate) for_gateways: Vec<Arc<Replica>>,
+    /// True if a registration is missing because another engine has taken over its address.
+    pub(crate) has_ended_registration: bool,
     /// Members of the operator's pools.
     pub(crate) defined: BTreeMap<String, Vec<Arc<Replica>>>,
     /// The pools of the settings, and the ids of their engines.
@@ -194,7 +194,7 @@ impl Inventory {
         tenant: &str,
         config: Arc<EngineConfig>,
         addresses: Arc<Addresses>,
-        unregistered: Arc<UnregisteredReplicas>,
+        scan: Arc<IndexScan>,
         started: Instant,
     ) -> Self {
         let configured = if *tenant == *config.default_tenant { config.pools.clone() } else { DefinedPools::default() };
@@ -210,7 +210,7 @@ impl Inventory {
             engines: Mutex::default(),
             named: Mutex::default(),
             seen: Mutex::default(),
-            unregistered,
+            scan,
         }
     }
 
@@ -358,6 +358,7 @@ impl Inventory {
             registrations_version,
             registered,
             for_gateways,
+            has_ended_registration: self.seen.lock().has_ended_any(),
             defined,
             configured,
             configured_engines: listed.configured,
@@ -442,12 +443,13 @@ impl Inventory {
     /// The replicas of all usable registrations, of former registrations, and of unregistered producers.
     fn indexed_replicas(&self, index: &IndexView) -> Vec<Arc<Replica>> {
         let mut all = self.registrations(index);
-        let former = self.seen.lock().update(&all);
-        for record in former {
-            all.extend(self.find_engine(record, index, Standing::Former, &mut Vec::new()));
+        let former = self.seen.lock().update(&mut all, index, &self.scan);
+        for Former { record, has_left, last_report_us } in former {
+            let found = self.find_engine(record, index, Standing::Former, &mut Vec::new());
+            all.extend(found.map(|one| Registered { has_left, last_report_us, ..one }));
         }
         all.retain(|one| !one.is_of_former_pod());
-        for record in self.unregistered.of_tenant(&index.view, &self.tenant, self.config.block_tokens) {
+        for record in self.scan.unregistered(&index.view, &self.tenant, self.config.block_tokens) {
             let Some(one) = self.find_engine(record, index, Standing::Unregistered, &mut Vec::new()) else { continue };
             // Such a producer sends no heartbeats, and its hashes may not be ours.
             all.push(Registered { reports: Reports::Current, incomplete_since_us: Some(0), ..one });
@@ -463,7 +465,7 @@ impl Inventory {
         all.retain(|one| {
             reporting.get(&place(one)).is_none_or(|models| models.contains(&one.record.registration.id.model))
         });
-        describe_uncontacted(&all, &index.view);
+        describe_uncontacted(&all, index);
 
         let mut by_model: BTreeMap<String, Vec<Registered>> = BTreeMap::new();
         for one in all {
@@ -490,17 +492,18 @@ impl Inventory {
                 refused.append(&mut refusals);
             }
             let Some(found) = found else { return };
-            let heartbeat = index.view.heartbeat(&record.registration.id);
+            let heartbeat = index.view.heartbeat(&record.registration.id).unwrap_or_default();
             all.push(Registered {
                 reports: Reports::of(state, index.now_us, self.started.elapsed(), timeout),
+                has_left: state.status == EngineStatus::Leaving,
+                is_overdue: is_heartbeat_overdue(&heartbeat, state, index.now_us),
                 last_report_us: state.last_report_us,
-                incomplete_since_us: incomplete_since_us(heartbeat, state, index.now_us),
+                incomplete_since_us: incomplete_since_us(&heartbeat, state, index.now_us),
                 ..found
             });
         });
         *self.refused.lock() = refused;
         all.retain(|one| !one.is_of_former_pod());
-        Registered::ignore_outdated_announcements(&mut all);
         all
     }
 
@@ -533,6 +536,9 @@ impl Inventory {
         Some(Registered {
             standing,
             reports: Reports::None,
+            has_left: false,
+            is_gone: false,
+            is_overdue: false,
             is_index_read_only: index.freshness == Freshness::ReadOnly,
             last_report_us: 0,
             incomplete_since_us: None,
@@ -545,15 +551,15 @@ impl Inventory {
 }
 
 /// Describes the engines that the node can't ask by their registrations and heartbeats.
-fn describe_uncontacted(all: &[Registered], view: &View) {
+fn describe_uncontacted(all: &[Registered], index: &IndexView) {
     let mut uncontacted: Vec<_> = all.iter().filter(|one| !one.engine.may_be_contacted()).collect();
     uncontacted.sort_by_key(|one| &one.engine.id);
     for of_engine in uncontacted.chunk_by(|a, b| a.engine.id == b.engine.id) {
         let registrations: Vec<_> = of_engine.iter().map(|one| &one.record.registration).collect();
-        let heartbeats = registrations.iter().filter_map(|registration| view.heartbeat(&registration.id));
-        let latest = heartbeats.max_by_key(|heartbeat| heartbeat.at_us).unwrap_or_default();
-        let ranks = latest.first_rank..latest.first_rank.saturating_add(latest.ranks.min(MAX_STATED_RANKS));
-        of_engine[0].engine.describe(&registrations, &latest.other_names, ranks);
+        let heartbeats: Vec<_> = registrations.iter().filter_map(|one| index.view.heartbeat(&one.id)).collect();
+        let engine = &of_engine[0].engine;
+        engine.read_heartbeats(&heartbeats, index.now_us);
+        engine.describe(&registrations, heartbeats.iter().max_by_key(|heartbeat| heartbeat.at_us));
     }
 }
 

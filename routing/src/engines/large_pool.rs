@@ -44,6 +44,7 @@ pub(crate) struct PoolKey {
     pub(crate) adapter: String,
     /// True if the candidates include [`crate::engines::inventory::Pools::for_gateways`].
     pub(crate) is_for_gateway: bool,
+    pub(crate) is_proxied: bool,
     pub(crate) has_body: bool,
     /// The path, if only some kinds of engines have it.
     pub(crate) native_path: Option<&'static str>,

@@ -42,7 +42,6 @@ pub(super) struct Load {
     read_us: u64,
     /// Cluster time at which the engine's process started, as far as the metrics show it; otherwise 0.
     pub(super) started_us: u64,
-    pub(super) is_asleep: bool,
     /// See [`Metrics::loaded_models`].
     pub(super) loaded_models: Option<Vec<String>>,
     /// Cache hits according to the responses that this node has seen.
@@ -92,14 +91,13 @@ pub(super) struct Change {
 
 impl Load {
     /// Stores new metrics, which were requested at the cluster time `read_us`.
-    pub(super) fn record(&mut self, metrics: Metrics, read_us: u64) -> Change {
-        self.record_start(&metrics, read_us);
+    pub(super) fn record(&mut self, metrics: &Metrics, read_us: u64) -> Change {
+        self.record_start(metrics, read_us);
         let mut earlier = std::mem::take(&mut self.ranks);
         self.read_us = read_us;
-        self.is_asleep = metrics.is_asleep();
-        self.loaded_models = metrics.loaded_models;
+        self.loaded_models.clone_from(&metrics.loaded_models);
         let mut change = Change::default();
-        for (number, now) in metrics.ranks {
+        for (number, now) in metrics.ranks.clone() {
             let mut rank = Rank { hit_rate: HitRate { queried: now.queries(), found: hits(&now) }, ..Rank::default() };
             rank.puller.reading.pulled_tokens = now.pulls.tokens;
             let has_work = now.running > Some(0.0) || now.waiting > Some(0.0);
@@ -120,8 +118,7 @@ impl Load {
                 rank.puller.record(&before.metrics, &now, read_us);
                 rank.hit_rate = before.hit_rate;
                 rank.hit_rate.add(queried, found);
-                // A prefill engine isn't stalled because its decode engines are full.
-                has_advanced = shows_progress(&before.metrics, &now) || now.waits_for_decoders;
+                has_advanced = now.has_advanced_since(&before.metrics);
                 if has_work && !has_advanced && now.work_counter.is_some() {
                     rank.silent_since_us = before.silent_since_us.or(Some(read_us));
                 }
@@ -134,7 +131,15 @@ impl Load {
             }
             self.ranks.insert(number, Rank { metrics: now, ..rank });
         }
+        if let Some(activity) = &mut change.activity {
+            activity.is_stuck = self.ranks.values().all(|rank| rank.silent_since_us.is_some());
+        }
         change
+    }
+
+    /// Forgets the metrics, which are no longer read.
+    pub(super) fn forget_metrics(&mut self) {
+        self.ranks.clear();
     }
 
     /// Updates the start of the process from its stated start time, or from counters that have fallen.
@@ -261,14 +266,6 @@ fn share(value: f64) -> Option<f32> {
     value.is_finite().then(|| value.clamp(0.0, 1.0) as f32)
 }
 
-/// True if a rank has generated tokens, or computed a further chunk of a long prompt. vLLM counts prompt tokens only at
-/// the end of a prefill, but allocates the KV cache for each chunk.
-fn shows_progress(before: &RankMetrics, now: &RankMetrics) -> bool {
-    let has_generated = now.work_counter > before.work_counter || now.work_marker != before.work_marker;
-    let has_allocated = now.kv_usage > before.kv_usage && now.running <= before.running;
-    has_generated || has_allocated
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -301,7 +298,7 @@ mod tests {
             (20, Some(2.5), 3_000_000, 2_500_000),
             (0, None, 4_000_000, 4_000_000),
         ] {
-            load.record(Metrics { started_at, ..page(1, 0.1, 5, hits) }, read_us);
+            load.record(&Metrics { started_at, ..page(1, 0.1, 5, hits) }, read_us);
             assert_eq!(load.started_us, started_us, "at {read_us}");
         }
     }
@@ -309,10 +306,10 @@ mod tests {
     #[test]
     fn the_hits_of_transfers_are_subtracted_once() {
         let mut load = Load::default();
-        load.record(page(1, 0.1, 5, 0), 1);
+        load.record(&page(1, 0.1, 5, 0), 1);
         load.discount_hits(Some(2), 150);
         for (hits, repeated) in [(100, 100.0), (200, 50.0), (300, 0.0)] {
-            let cache = load.record(page(1, 0.1, 5, hits), 2).cache;
+            let cache = load.record(&page(1, 0.1, 5, hits), 2).cache;
             assert_eq!((cache.queried, cache.found), (800.0 - repeated, 200.0 - repeated));
         }
     }
@@ -327,7 +324,7 @@ mod tests {
             (page(2, 0.3, 5, 10), true),
             (page(2, 0.3, 6, 10), true),
         ] {
-            assert_eq!(load.record(metrics, 1).activity.unwrap().has_advanced, has_advanced);
+            assert_eq!(load.record(&metrics, 1).activity.unwrap().has_advanced, has_advanced);
         }
         let rank = load.of_rank(Some(3)).unwrap();
         assert_eq!((load.ranks(), rank.waiting, rank.hit_rate), (vec![2, 3], Some(3), Some(0.25)));
@@ -335,7 +332,7 @@ mod tests {
         for (read_us, generated, is_stalled) in
             [(2, 6, false), (2 + RANK_SILENCE_US, 6, true), (3 + RANK_SILENCE_US, 7, false)]
         {
-            load.record(page(2, 0.3, generated, 10), read_us);
+            load.record(&page(2, 0.3, generated, 10), read_us);
             assert_eq!(load.is_stalled(3), is_stalled);
         }
     }

@@ -4,18 +4,19 @@
 //! The [`registry`] holds this state for each tenant. A background task per tenant (`watch`) resolves host names and
 //! probes the engines, off the request path.
 //!
-//! An engine that the node may not contact has no [`engine::Engine::url`]. Only gateways can be sent there.
+//! An engine that the node may not contact has no [`engine::Engine::url`]. Only gateways can be sent there, and
+//! its sidecar reads it for the node.
 
 pub(crate) mod addresses;
 mod backoff;
 pub(crate) mod client_keys;
 pub mod config;
+mod departures;
 mod discovery;
 pub(crate) mod dns;
 pub mod engine;
 pub(crate) mod failures;
 pub(crate) mod filter;
-mod former;
 pub mod health;
 pub(crate) mod inventory;
 pub(crate) mod large_pool;
@@ -29,7 +30,6 @@ pub(crate) mod overrides;
 pub mod pods;
 pub mod pool;
 pub mod probe;
-mod producers;
 pub(crate) mod pulls;
 pub mod registry;
 pub(crate) mod repeats;
@@ -38,6 +38,7 @@ pub(crate) mod responses;
 pub(crate) mod retries;
 mod role_problems;
 pub(crate) mod roles;
+mod scan;
 pub(crate) mod service;
 mod slot_queue;
 pub(crate) mod tenant;

@@ -4,22 +4,29 @@ use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_net::BaseUrl;
 use std::collections::HashSet;
 
-/// Names as they were given, and the URLs among them in their [`normalized`] form.
+/// Names as they were given, and the addresses among them in their [`normalized`] form.
 #[derive(Debug, Default)]
-pub(crate) struct NameSet(HashSet<String>);
+pub(crate) struct NameSet {
+    given: HashSet<String>,
+    addresses: HashSet<String>,
+}
 
 impl NameSet {
     pub(crate) fn insert(&mut self, name: &str) {
-        self.0.insert(name.to_owned());
-        self.0.extend(url_of_name(name).as_ref().map(normalized));
+        self.given.insert(name.to_owned());
+        self.addresses.extend(url_of_name(name).as_ref().map(normalized));
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.given.is_empty()
     }
 
-    pub(crate) fn contains_any<'a>(&self, mut names: impl Iterator<Item = &'a str>) -> bool {
-        names.any(|name| self.0.contains(name))
+    pub(super) fn has_id(&self, id: &str) -> bool {
+        self.given.contains(id)
+    }
+
+    pub(super) fn has_address(&self, address: &str) -> bool {
+        self.addresses.contains(address)
     }
 }
 

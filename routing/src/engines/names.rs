@@ -27,7 +27,10 @@ impl EngineNames<'_> {
     pub(crate) fn filter(&self) -> impl Fn(&Replica) -> bool + use<> {
         let excluded: NameSet = self.excluded.iter().map(String::as_str).collect();
         let allowed: NameSet = self.allowed.iter().map(String::as_str).collect();
-        move |replica| !replica.is_in(&excluded) && (allowed.is_empty() || replica.is_in(&allowed))
+        move |replica| {
+            let is_excluded = excluded.has_id(&replica.id) || replica.is_in(&excluded);
+            !is_excluded && (allowed.is_empty() || replica.is_in(&allowed))
+        }
     }
 
     /// The allowed URLs that are the name of none of these replicas.
@@ -35,13 +38,18 @@ impl EngineNames<'_> {
         if self.allowed.is_empty() {
             return Vec::new();
         }
-        let known: HashSet<&str> = replicas.flat_map(Replica::names).collect();
+        let mut ids = HashSet::new();
+        let mut addresses = HashSet::new();
+        for replica in replicas {
+            ids.extend(replica.id_as_name());
+            addresses.extend(replica.addresses());
+        }
         let mut seen = HashSet::new();
         let mut urls = Vec::new();
-        for name in self.allowed.iter().filter(|name| !known.contains(name.as_str())) {
+        for name in self.allowed.iter().filter(|name| !ids.contains(name.as_str())) {
             let Some(url) = url_of_name(name) else { continue };
-            let name = normalized(&url);
-            if !known.contains(name.as_str()) && seen.insert(name) {
+            let address = normalized(&url);
+            if !addresses.contains(address.as_str()) && seen.insert(address) {
                 urls.push(url);
             }
         }

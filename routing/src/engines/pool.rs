@@ -2,6 +2,7 @@
 //! registered engines of a tenant. A registration supplies an engine's cache contents and load, but never adds a member
 //! to a list.
 
+use crate::engines::departures::mark_gone;
 use crate::engines::engine::{Engine, EngineView, Serves};
 use crate::engines::load::RankLoad;
 use crate::engines::name_set::{NameSet, normalized, url_of_name};
@@ -16,13 +17,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Time for which an engine is avoided after its sidecar announced a shutdown. If the engine is healthy after that,
-/// only the sidecar has stopped.
+/// Time for which an engine that the operator or a gateway names is avoided after its sidecar announced a shutdown. If
+/// the engine is healthy after that, only the sidecar has stopped.
 const DRAIN_US: u64 = 30_000_000;
 /// Time by which the last failed probe of a restarting engine may precede its sidecar's shutdown announcement.
 const ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(2);
-/// Time within which several sidecars of one engine announce the same shutdown.
-const STOP_SPREAD_US: u64 = 2_000_000;
 /// Time without a heartbeat after which the index is assumed to lack an engine's newer blocks.
 const HEARTBEAT_OVERDUE_US: u64 = 3_000_000;
 
@@ -106,6 +105,8 @@ pub struct Replica {
     pub(crate) incomplete_since_us: Option<u64>,
     /// True if a node registered the replica, rather than a sidecar.
     pub(crate) is_from_node: bool,
+    /// See [`Registered::is_gone`].
+    pub(crate) is_gone: bool,
     /// Cluster time of its latest report or heartbeat; 0 if there is none.
     pub(crate) last_report_us: u64,
     /// The latest load that was reported for it, however old.
@@ -120,6 +121,12 @@ pub(super) struct Registered {
     pub(super) record: RegisteredEngine,
     pub(super) standing: Standing,
     pub(super) reports: Reports,
+    /// True if its last report announced a shutdown.
+    pub(super) has_left: bool,
+    /// True if it has left, and is chosen only by name; see [`crate::engines::departures::mark_gone`].
+    pub(super) is_gone: bool,
+    /// See [`is_heartbeat_overdue`].
+    pub(super) is_overdue: bool,
     pub(super) is_index_read_only: bool,
     pub(super) last_report_us: u64,
     /// See [`Replica::incomplete_since_us`].
@@ -135,33 +142,13 @@ impl Registered {
         self.url.is_none() || matches!(self.standing, Standing::Former | Standing::Unregistered)
     }
 
-    fn is_from_node(&self) -> bool {
+    pub(super) fn is_from_node(&self) -> bool {
         self.record.registration.info.is_from_node
     }
 
-    /// Ignores an announced shutdown if a sidecar has since reported the engine for another model. The announcement
-    /// was for an earlier process, even if this node never saw the engine down.
-    pub(super) fn ignore_outdated_announcements(all: &mut [Self]) {
-        let mut by_engine: HashMap<Arc<str>, Vec<usize>> = HashMap::new();
-        for (at, one) in all.iter().enumerate().filter(|(_, one)| one.reports == Reports::Draining) {
-            by_engine.entry(Arc::clone(&one.engine.id)).or_default().push(at);
-        }
-        for other in 0..all.len() {
-            let Some(draining) = by_engine.get(&all[other].engine.id) else { continue };
-            for &at in draining {
-                if all[other].supersedes(&all[at]) {
-                    all[at].reports = Reports::None;
-                }
-            }
-        }
-    }
-
-    /// True if this registration is a sidecar's for another model, and began or continued after an announcement.
-    fn supersedes(&self, announced: &Self) -> bool {
-        let is_other_model = self.record.registration.id.model != announced.record.registration.id.model;
-        let began_later = self.record.registered_us > announced.last_report_us;
-        let has_continued = self.last_report_us.saturating_sub(announced.last_report_us) > STOP_SPREAD_US;
-        !self.is_from_node() && is_other_model && (began_later || has_continued)
+    /// True if its producer is registered, and is heard from as often as expected.
+    pub(super) fn is_reporting(&self) -> bool {
+        self.standing == Standing::Registered && self.reports == Reports::Current && !self.is_overdue
     }
 
     /// True if it may be left over from an earlier pod at the address of the engine.
@@ -187,32 +174,36 @@ impl Reports {
     }
 }
 
+/// True if a producer that sends a heartbeat every second has missed several.
+pub(super) fn is_heartbeat_overdue(heartbeat: &Heartbeat, state: EngineState, now_us: u64) -> bool {
+    // An empty report counts as a heartbeat too, but only a producer that reads its engine is expected every second.
+    let is_periodic = heartbeat.stats.is_some() || heartbeat.reading.is_some();
+    is_periodic && now_us > state.last_report_us + HEARTBEAT_OVERDUE_US
+}
+
 /// Computes [`Replica::incomplete_since_us`] from the latest heartbeat and the state of a registration.
-pub(super) fn incomplete_since_us(heartbeat: Option<Heartbeat>, state: EngineState, now_us: u64) -> Option<u64> {
-    let heartbeat = heartbeat?;
+pub(super) fn incomplete_since_us(heartbeat: &Heartbeat, state: EngineState, now_us: u64) -> Option<u64> {
     if heartbeat.is_cache_incomplete {
         return Some(0);
     }
-    // An empty report counts as a heartbeat too, but only a producer with statistics is expected every second.
-    let is_overdue = heartbeat.stats.is_some() && now_us > state.last_report_us + HEARTBEAT_OVERDUE_US;
-    is_overdue.then_some(state.last_report_us)
+    is_heartbeat_overdue(heartbeat, state, now_us).then_some(state.last_report_us)
 }
 
 impl Replica {
-    /// True if a name is the replica's id, or the URL or `HOST:PORT` of its engine.
-    pub fn is_named(&self, name: &str) -> bool {
-        self.is_in(&NameSet::from_iter([name]))
-    }
-
+    /// True if a set has the replica's id, or the URL or `HOST:PORT` of its engine.
     pub(super) fn is_in(&self, set: &NameSet) -> bool {
-        set.contains_any(self.names())
+        self.id_as_name().is_some_and(|id| set.has_id(id)) || self.addresses().any(|address| set.has_address(address))
     }
 
-    /// The names with which a [`NameSet`] is compared.
-    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
-        // The id of an engine that the node contacts is its resolved address.
-        let resolved = self.engine.may_be_contacted().then_some(&*self.engine.id);
-        [Some(&*self.id), self.normalized_url.as_deref(), resolved].into_iter().flatten()
+    /// The id, unless a producer has chosen one that looks like a URL. A URL names only the engine at that address.
+    pub(super) fn id_as_name(&self) -> Option<&str> {
+        let could_pose_as_url = self.url.is_some() && !self.is_from_node && self.id.contains("://");
+        (!could_pose_as_url).then_some(&self.id)
+    }
+
+    /// The [`normalized`] URL, and the engine's id, which is its resolved address if the node resolves it.
+    pub(super) fn addresses(&self) -> impl Iterator<Item = &str> {
+        self.normalized_url.as_deref().into_iter().chain([&*self.engine.id])
     }
 
     /// The engine's `HOST:PORT`, with an IP address if that is known; `None` if the replica has no address.
@@ -293,6 +284,7 @@ impl Replica {
             is_cache_known: false,
             incomplete_since_us: None,
             is_from_node: false,
+            is_gone: false,
             last_report_us: 0,
             load: None,
             gpu_tokens: None,
@@ -308,6 +300,7 @@ impl Replica {
             (place(one), one.reports == Reports::None, one.is_from_node(), Reverse(one.last_report_us))
         });
         all.dedup_by_key(|one| place(one));
+        mark_gone(&mut all);
         // The reporting engine that registered first decides what a block is.
         let with_blocks = all.iter().filter(|one| one.record.registration.info.block_tokens > 0);
         let first = with_blocks
@@ -325,12 +318,14 @@ impl Replica {
                 record,
                 standing,
                 reports,
+                is_gone,
                 is_index_read_only,
                 last_report_us,
                 incomplete_since_us,
                 entries,
                 url,
                 engine,
+                ..
             } = one;
             // A node that unsubscribes from an engine says nothing about the engine itself.
             let reports = if is_from_node && reports == Reports::Draining { Reports::None } else { reports };
@@ -363,6 +358,7 @@ impl Replica {
                 is_cache_known: reports == Reports::Current && !is_index_read_only && !is_other_scheme,
                 incomplete_since_us,
                 is_from_node,
+                is_gone,
                 last_report_us,
             }
         };
@@ -390,6 +386,7 @@ impl Replica {
                 reports: first.reports,
                 last_report_us: first.last_report_us,
                 is_from_node: first.is_from_node,
+                is_gone: first.is_gone,
                 ..Self::of_rank(Arc::clone(&first.engine), rank, true)
             }));
         } else if let [only] = &mut all[..] {

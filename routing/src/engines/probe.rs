@@ -39,13 +39,7 @@ pub(crate) enum NoModels {
 impl<'a> Probe<'a> {
     /// Reads the health page. An engine without that page is considered healthy.
     pub async fn health(self, kind: Kind) -> Condition {
-        let profile = kind.profile();
-        match self.get(profile.health_page, profile.allows_keep_alive).await {
-            Ok((status, _)) if status.is_server_error() => Condition::Unhealthy,
-            Ok(_) => Condition::Healthy,
-            Err(HttpError::Refused | HttpError::Connect(_)) => Condition::Unreachable,
-            Err(HttpError::Timeout(_) | HttpError::Invalid(_)) => Condition::Hanging,
-        }
+        self.reader().health(kind).await.into()
     }
 
     /// False if the health page fails or breaks the connection. A slow answer is no sign of a crash.

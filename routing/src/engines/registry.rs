@@ -6,8 +6,8 @@ use crate::engines::config::{DefinedPools, EngineConfig};
 use crate::engines::engine::Engine;
 use crate::engines::inventory::Inventory;
 use crate::engines::pool::Reports;
-use crate::engines::producers::UnregisteredReplicas;
 use crate::engines::replacement::Replacement;
+use crate::engines::scan::IndexScan;
 use crate::engines::tenant::Tenant;
 use crate::engines::watch::watch;
 use crate::metrics::RouterMetrics;
@@ -43,7 +43,7 @@ pub struct PoolRegistry {
     index: ReadIndex,
     config: Arc<EngineConfig>,
     addresses: Arc<Addresses>,
-    unregistered: Arc<UnregisteredReplicas>,
+    scan: Arc<IndexScan>,
     runtime: Handle,
     metrics: Arc<RouterMetrics>,
     outbox: Outbox,
@@ -70,7 +70,7 @@ impl PoolRegistry {
             index,
             config,
             addresses,
-            unregistered: Arc::default(),
+            scan: Arc::default(),
             runtime,
             metrics,
             outbox,
@@ -219,9 +219,8 @@ impl PoolRegistry {
     }
 
     fn watched(&self, name: &str) -> Arc<Tenant> {
-        let unregistered = Arc::clone(&self.unregistered);
-        let inventory =
-            Inventory::new(name, Arc::clone(&self.config), Arc::clone(&self.addresses), unregistered, self.started);
+        let scan = Arc::clone(&self.scan);
+        let inventory = Inventory::new(name, Arc::clone(&self.config), Arc::clone(&self.addresses), scan, self.started);
         let new = Arc::new(Tenant::new(name, inventory, Arc::clone(&self.index), Arc::clone(&self.config)));
         let tenant = Arc::clone(self.tenants.write().entry(Arc::clone(&new.name)).or_insert_with(|| Arc::clone(&new)));
         if Arc::ptr_eq(&tenant, &new) {

@@ -17,13 +17,15 @@ use crate::engines::role_problems::{RoleProblems, UsedFrontends};
 use crate::engines::service::Service;
 use crate::engines::waking::Waking;
 use crate::pick::{
-    Assignment, Candidate, Choice, EngineQueue, Estimate, Ledger, Measured, Progress, Request, RequestId, Wait,
+    Assignment, Candidate, Choice, EngineQueue, Estimate, Ledger, Measured, Progress, Request, RequestId, Role, Wait,
 };
 use arc_swap::ArcSwap;
 use hashbrown::{HashMap, HashSet};
 use parking_lot::Mutex;
 use prefixd_net::http_client::HttpClient;
+use std::cell::LazyCell;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use tokio::time::Instant;
 use tower::retry::budget::{Budget, TpsBudget};
@@ -57,6 +59,8 @@ pub(crate) struct Tenant {
     /// Time of the last request.
     pub(crate) used_at: Mutex<Option<Instant>>,
     pub(crate) frontends: UsedFrontends,
+    /// True once a gateway has reported a first token. Until then, a stream without such a report proves nothing.
+    pub(crate) has_first_tokens: AtomicBool,
     index: ReadIndex,
     config: Arc<EngineConfig>,
     pools: ArcSwap<Pools>,
@@ -85,6 +89,7 @@ impl Tenant {
             requests: Mutex::default(),
             used_at: Mutex::default(),
             frontends: UsedFrontends::default(),
+            has_first_tokens: AtomicBool::new(false),
             index,
             config,
             pools: ArcSwap::default(),
@@ -191,10 +196,16 @@ impl Tenant {
                 replica.engine.discount_hits(replica.rank, tokens);
             }
         }
+        let working_models = LazyCell::new(|| working_models(&pools, now));
         for engine in self.inventory.engines() {
             // A prefill that blocks the probes may also delay the events of its blocks.
             let is_blocked = engine.health().has_timed_out();
-            engine.review(now, || self.ledger.lock().longest_prefill(&format!("{}/", engine.id), is_blocked));
+            let prefill_tokens = || self.ledger.lock().longest_prefill(&format!("{}/", engine.id), is_blocked);
+            let has_working_peer = || match engine.base_model() {
+                Some(model) => working_models.contains(&Some(model)) || working_models.contains(&None),
+                None => !working_models.is_empty(),
+            };
+            engine.review(now, prefill_tokens, has_working_peer);
             self.models.record(&engine);
         }
         self.failed_deliveries.expire();
@@ -296,4 +307,12 @@ impl Tenant {
             }
         }
     }
+}
+
+/// The base models of the engines that work and could take further requests. `None` stands for an unknown model.
+fn working_models(pools: &Pools, now: Instant) -> HashSet<Option<String>> {
+    let is_available =
+        |one: &&Arc<Replica>| !one.is_gone && one.role != Role::Prefill && one.engine.service() == Service::Active;
+    let working = pools.known.iter().filter(is_available).filter(|replica| replica.engine.works(now));
+    working.map(|replica| replica.engine.base_model()).collect()
 }

@@ -69,10 +69,7 @@ impl Subscription for PeerSubscription {
                 }
                 return Ok(true);
             }
-            Some(Kind::ChooseInUse(message)) => {
-                self.peer.is_on_demand.store(message.is_on_demand, Ordering::Relaxed);
-                self.state.announce_choose();
-            }
+            Some(Kind::Router(router)) => self.peer.lacks_settings.store(router.lacks_settings, Ordering::Relaxed),
             Some(Kind::Choice(choice)) => self.peer.receive(choice),
             Some(kind) => _ = self.state.apply(&tenant, kind),
             None => {}

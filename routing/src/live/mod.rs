@@ -103,7 +103,7 @@ impl Assigned {
 impl Live {
     pub(crate) fn new(state: LiveState, metrics: Arc<RouterMetrics>) -> Self {
         let (requests, synced) = Default::default();
-        let peers = Arc::new(Peers::new(state.is_on_demand));
+        let peers = Arc::new(Peers::new(!state.has_settings()));
         Self { state: Arc::new(state), peers, metrics, requests, synced }
     }
 
@@ -145,10 +145,8 @@ impl Live {
         RequestId { origin: self.state.origin, number: self.requests.fetch_add(1, Ordering::Relaxed) }
     }
 
-    /// Records that a gateway has called Choose, so that the other nodes start their routers. Also spawns the task that
-    /// sends deferred updates, so call it once.
+    /// Spawns the task that sends deferred updates. Call it once, at the first call of Choose.
     pub(crate) fn begin_choose(&self) {
-        self.state.announce_choose();
         tokio::spawn(self.state.outbox.clone().defer_updates());
     }
 

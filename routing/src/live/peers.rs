@@ -1,6 +1,6 @@
 //! Tracks the peers to which this node subscribes, and determines the owner of each model.
 //!
-//! A router that has started on demand knows neither listed engines nor their load. It therefore owns a model only if no
+//! A router without settings knows neither listed engines nor their load. It therefore owns a model only if no
 //! router with settings answers, and never subscribes to an engine.
 
 use bytes::Bytes;
@@ -23,7 +23,7 @@ const BACKOFF: Duration = Duration::from_millis(500);
 /// The subscriptions of a node.
 #[derive(Default)]
 pub(super) struct Peers {
-    is_on_demand: bool,
+    lacks_settings: bool,
     members: RwLock<Members>,
 }
 
@@ -36,7 +36,7 @@ struct Members {
 /// One subscription.
 pub(super) struct Peer {
     requests: mpsc::Sender<Bytes>,
-    pub(super) is_on_demand: AtomicBool,
+    pub(super) lacks_settings: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -51,8 +51,8 @@ struct State {
 }
 
 impl Peers {
-    pub(super) fn new(is_on_demand: bool) -> Self {
-        Self { is_on_demand, ..Self::default() }
+    pub(super) fn new(lacks_settings: bool) -> Self {
+        Self { lacks_settings, ..Self::default() }
     }
 
     pub(super) fn set_own_id(&self, id: u64) {
@@ -77,7 +77,7 @@ impl Peers {
         let weight = weights(tenant, model);
         let answering = members.synced.iter().filter(|(_, peer)| peer.answers());
         let (id, peer) = answering.max_by_key(|(id, peer)| (peer.has_settings(), weight(**id)))?;
-        ((peer.has_settings(), weight(*id)) > (!self.is_on_demand, weight(members.own_id))).then(|| Arc::clone(peer))
+        ((peer.has_settings(), weight(*id)) > (!self.lacks_settings, weight(members.own_id))).then(|| Arc::clone(peer))
     }
 
     /// Number of subscribed nodes with settings that come before this one for a name, by rendezvous hashing.
@@ -101,11 +101,11 @@ fn weights(tenant: &str, name: &str) -> impl Fn(u64) -> u64 {
 
 impl Peer {
     pub(super) fn new(requests: mpsc::Sender<Bytes>) -> Self {
-        Self { requests, is_on_demand: AtomicBool::new(false), state: Mutex::default() }
+        Self { requests, lacks_settings: AtomicBool::new(false), state: Mutex::default() }
     }
 
     pub(super) fn has_settings(&self) -> bool {
-        !self.is_on_demand.load(Ordering::Relaxed)
+        !self.lacks_settings.load(Ordering::Relaxed)
     }
 
     /// Asks for a choice. `None` if the node doesn't answer in time.
@@ -181,13 +181,13 @@ mod tests {
 
     #[test]
     fn a_router_without_settings_yields_to_routers_with_settings() {
-        for (is_on_demand, is_peer_on_demand) in [(true, false), (false, true)] {
-            let peers = Peers::new(is_on_demand);
+        for (lacks_settings, peer_lacks_settings) in [(true, false), (false, true)] {
+            let peers = Peers::new(lacks_settings);
             let peer = Peer::new(mpsc::channel(1).0);
-            peer.is_on_demand.store(is_peer_on_demand, Ordering::Relaxed);
+            peer.lacks_settings.store(peer_lacks_settings, Ordering::Relaxed);
             peers.insert(1, Arc::new(peer));
-            assert!((0..50).all(|model| peers.owner("t", &model.to_string()).is_some() == is_on_demand));
-            assert_eq!(peers.ids().is_empty(), is_peer_on_demand);
+            assert!((0..50).all(|model| peers.owner("t", &model.to_string()).is_some() == lacks_settings));
+            assert_eq!(peers.ids().is_empty(), peer_lacks_settings);
         }
     }
 

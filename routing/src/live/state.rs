@@ -14,11 +14,10 @@ use prefixd_net::environment;
 use prefixd_net::keys::ClientId;
 use prefixd_proto::live::Synced;
 use prefixd_routing_protocols::live::update::Kind;
-use prefixd_routing_protocols::live::{self, Choose, ChooseInUse};
+use prefixd_routing_protocols::live::{self, Choose};
 use prost::Message;
 use std::num::NonZeroU64;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::Instant;
 
 /// The parts of a router that have live state.
@@ -32,10 +31,6 @@ pub(crate) struct LiveState {
     pub(crate) outbox: Outbox,
     /// When a node last had a predecessor that was still running.
     pub(crate) predecessor_at: Mutex<Option<Instant>>,
-    /// See [`crate::router::RouterConfig::is_on_demand`].
-    pub(crate) is_on_demand: bool,
-    /// True once a gateway has called Choose on any node.
-    pub(crate) is_choose_in_use: AtomicBool,
 }
 
 /// The replicas that a ledger has chosen for a request.
@@ -72,15 +67,9 @@ pub(super) fn decide(
 }
 
 impl LiveState {
-    /// Records that a gateway has called Choose, and tells the peers the first time.
-    pub(super) fn announce_choose(&self) {
-        if !self.is_choose_in_use.load(Ordering::Relaxed) && !self.is_choose_in_use.swap(true, Ordering::SeqCst) {
-            self.outbox.publish("", || self.choose_in_use(false));
-        }
-    }
-
-    fn choose_in_use(&self, begins_snapshot: bool) -> Kind {
-        Kind::ChooseInUse(ChooseInUse { begins_snapshot, is_on_demand: self.is_on_demand })
+    /// False if the node contacts no engine.
+    pub(super) fn has_settings(&self) -> bool {
+        self.pools.config().may_contact_engines
     }
 
     /// Encodes this node's live state as updates. The blocks of conversations are omitted, because they are large and a
@@ -88,10 +77,8 @@ impl LiveState {
     pub(super) async fn snapshot(self: Arc<Self>) -> Vec<Bytes> {
         environment::run_blocking(move || {
             let index = (self.index)();
-            let mut updates = Vec::new();
-            if self.is_choose_in_use.load(Ordering::SeqCst) {
-                updates.push(encode("", self.choose_in_use(true)));
-            }
+            let lacks_settings = !self.has_settings();
+            let mut updates = vec![encode("", Kind::Router(live::Router { begins_snapshot: true, lacks_settings }))];
             for tenant in self.pools.tenants() {
                 let ledger = tenant.ledger.lock();
                 let histories = ledger.histories(index.now_us);
@@ -105,7 +92,7 @@ impl LiveState {
             }
             self.for_each_affinity(|tenant, kind| updates.push(encode(tenant, kind)));
             updates.extend(self.journal.comparisons().update().map(|kind| encode("", kind)));
-            updates.push(encode("", Kind::Synced(Synced { origin: self.origin, is_index_only: self.is_on_demand })));
+            updates.push(encode("", Kind::Synced(Synced { origin: self.origin, is_index_only: lacks_settings })));
             updates
         })
         .await
@@ -173,13 +160,12 @@ impl LiveState {
             Kind::Placements(placements) => self.identifier.hear_placements(&placements, now_us()),
             Kind::StoredResponse(response) => _ = tenant()?.responses.assign(&response.id, ClientId(response.client)),
             Kind::ResponseOwner(owner) => tenant()?.responses.remember(&owner.id, &owner.engine.into()),
-            Kind::ChooseInUse(_) => self.announce_choose(),
             Kind::PredecessorRuns(_) => *self.predecessor_at.lock() = Some(Instant::now()),
             Kind::Journal(entries) => self.journal.hear(entries),
             Kind::Waiting(json) => self.journal.hear_waiting(&json)?,
             Kind::Comparison(json) => self.journal.comparisons().hear(&json)?,
             Kind::Turn(turn) => self.identifier.hear_turn(&turn)?,
-            Kind::Synced(_) | Kind::Choice(_) | Kind::Heartbeat(_) => return None,
+            Kind::Router(_) | Kind::Synced(_) | Kind::Choice(_) | Kind::Heartbeat(_) => return None,
         }
         Some(())
     }

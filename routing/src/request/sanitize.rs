@@ -7,6 +7,7 @@
 #[cfg(test)]
 mod tests;
 
+use crate::request::prompt::Prompt;
 use bytes::Bytes;
 use memchr::{memchr2, memmem};
 use prefixd_kinds::instructions::{EXTENSION_INSTRUCTIONS, Field, INSTRUCTIONS};
@@ -432,6 +433,11 @@ impl Sanitizer {
 /// A cache salt that depends on all parts, and that no client may send.
 pub(super) fn derived_salt(parts: &[&[u8]]) -> String {
     format!("{SALT_PREFIX}{:032x}", keys::hash(parts))
+}
+
+/// True if a prompt has a salt of the kind that the proxy sets for a key.
+pub(crate) fn has_salt_of_key(prompt: &Prompt) -> bool {
+    prompt.cache_salt.starts_with(SALT_PREFIX) && !prompt.has_extra_key
 }
 
 /// True if a string within a JSON value may begin with [`SALT_PREFIX`], in any spelling.

@@ -1,5 +1,6 @@
 //! The steps from a request to its route.
 
+use crate::engines::failures::Observer;
 use crate::engines::filter::{Confidence, Filters, Replicas, Subset};
 use crate::engines::large_pool::PoolKey;
 use crate::hit_counts::HitCounts;
@@ -59,7 +60,7 @@ impl Router {
         if !request.is_dry_run {
             tenant.frontends.record(request.is_proxied());
         }
-        let mut resolved = Resolved::new(tenant, request).await;
+        let mut resolved = Resolved::new(tenant, request, self.pools.config()).await;
         if let Some(notes) = request.frontend.notes() {
             notes.model.get_or_init(|| bounded(&resolved.model));
             notes.pool.get_or_init(|| bounded(resolved.pool_name()));
@@ -86,7 +87,7 @@ impl Router {
         let Ok(mut replicas) = may_serve(route.tenant(), pool.as_deref(), model) else { return Replicas::new() };
         replicas
             .retain(|replica| replica.engine.id != route.replica.engine.id && !excluded.contains(&replica.engine.id));
-        self.filters(None).best_for_whole_request(&replicas, worst)
+        Filters { observer: Observer::Proxy, ..self.filters() }.best_for_whole_request(&replicas, worst)
     }
 
     /// The reason for having no engine, unless the node has just started and may only not know it yet.
@@ -250,7 +251,7 @@ impl Router {
         if let Some(subset) = request.subset.filter(|_| request.is_proxied()) {
             replicas.retain(|replica| subset.endpoints().contains(replica));
         }
-        let filters = self.filters(request.subset);
+        let filters = self.request_filters(resolved);
         let candidates = Candidates::last_resort(Arc::clone(tenant), &replicas, filters)?;
         let selection = self.choose_by_load(resolved, &candidates, reason, round).await?;
         Ok(self.build_route(resolved, selection, PromptRecords::default()))
@@ -259,7 +260,7 @@ impl Router {
     /// The replicas that pass all filters, or a sample of them if they are many.
     async fn candidates(&self, resolved: &Resolved<'_>, conversation: u64, round: Round) -> Result<Candidates, Reason> {
         let Resolved { request, tenant, model, .. } = resolved;
-        let filters = self.filters(request.subset);
+        let filters = self.request_filters(resolved);
         let is_usual = resolved.owner.is_none()
             && request.excluded.is_empty()
             && request.names.is_empty()
@@ -281,6 +282,7 @@ impl Router {
             native_path: Kind::find_native_path(request.path).map(|(path, _)| path),
             has_body: request.size() > 0,
             is_for_gateway: request.is_for_gateway(),
+            is_proxied: request.is_proxied(),
         };
         if let Some(sample) = Candidates::sample(tenant, &pools, &key, conversation, filters) {
             return Ok(sample);
@@ -388,13 +390,26 @@ impl Router {
         Ok(selection)
     }
 
-    /// The filters for a request with this subset of a gateway.
-    pub(super) fn filters(&self, subset: Option<&Subset>) -> Filters {
+    /// The filters for a gateway that names no engine.
+    pub(super) fn filters(&self) -> Filters {
         Filters {
             now_us: self.index().now_us,
-            are_ready: subset.is_some_and(|subset| subset.is_trusted),
+            are_ready: false,
+            are_named: false,
+            observer: Observer::Gateway,
             max_waiting_requests: self.admission().max_waiting_requests,
             ignores_drains: false,
+        }
+    }
+
+    /// The filters for a request. A stored response names its engine, since no other engine can continue it.
+    pub(super) fn request_filters(&self, resolved: &Resolved<'_>) -> Filters {
+        let request = resolved.request;
+        Filters {
+            are_ready: request.subset.is_some_and(|subset| subset.is_trusted),
+            are_named: request.subset.is_some() || !request.names.allowed.is_empty() || resolved.owner.is_some(),
+            observer: if request.is_proxied() { Observer::Proxy } else { Observer::Gateway },
+            ..self.filters()
         }
     }
 
@@ -434,6 +449,7 @@ fn summary(resolved: &Resolved<'_>) -> RequestSummary {
         has_body: request.size() > 0,
         may_have_request_id: request.size() > 0 && prompt.is_none_or(|prompt| prompt.has_request_id),
         has_prompt: has_sequences,
+        is_stream: prompt.is_some_and(|prompt| prompt.stream == Some(true)),
         cache_salt: prompt.filter(|prompt| prompt.has_extra_key).map(|prompt| prompt.cache_salt.clone()),
         has_transfer_params: prompt.is_some_and(|prompt| prompt.has_transfer_params),
         is_inference: has_sequences || request.size() > 0 && is_inference_path(request.path),

@@ -80,7 +80,7 @@ impl Router {
             let reporting = pools.registered.iter().filter(|replica| replica.is_expected_to_work());
             let listed = pools.defined.values().flatten().filter(|replica| replica.engine.is_listed());
             let engines = reporting.chain(listed).map(|replica| &replica.engine);
-            for engine in engines.filter(|engine| engine.service() == Service::Active && engine.may_be_contacted()) {
+            for engine in engines.filter(|engine| engine.service() == Service::Active) {
                 failing.extend(engine.condition().problem().map(|problem| format!("{} {problem}", engine.id)));
             }
         }

@@ -1,12 +1,17 @@
 //! Which engines a gateway is sent to, with and without contact between the node and the engines.
 
+mod departures;
+mod readings;
+mod stalls;
+
 use crate::engines::config::EngineConfig;
+use crate::engines::failures::Observer;
 use crate::engines::names::EngineNames;
 use crate::pick::Progress;
 use crate::request::body::RequestBody;
 use crate::router::request::{Frontend, NO_ENGINES, RouteRequest};
 use crate::router::route::Route;
-use crate::router::ticket::{NO_RESPONSE, Observer};
+use crate::router::ticket::NO_RESPONSE;
 use crate::router::{Router, RouterConfig};
 use crate::{Freshness, IndexView, MemoryLimits, ReadIndex, Reason};
 use parking_lot::Mutex;
@@ -15,7 +20,7 @@ use prefixd_index::delta::Delta;
 use prefixd_index::engine::{EngineInfo, Registration, ReplicaId, SilentEngine};
 use prefixd_index::{Index, fingerprint};
 use prefixd_net::keys::ClientId;
-use prefixd_proto::engine::ReportRequest;
+use prefixd_proto::engine::{EngineReading, HeartbeatRequest, RankReading, ReportRequest};
 use prefixd_proto::inferencecache::{CacheStateUpdate, PrefixEntry};
 use prefixd_proto::ingest::DropCounts;
 use prefixd_test_support::stub_engine::StubEngine;
@@ -37,6 +42,24 @@ struct Site {
     router: Arc<Router>,
     freshness: Arc<Mutex<Freshness>>,
     started: Instant,
+}
+
+/// The heartbeats of an engine. They end when the value is dropped.
+struct Sidecar {
+    request: Arc<Mutex<HeartbeatRequest>>,
+    task: tokio::task::JoinHandle<()>,
+}
+
+impl Sidecar {
+    fn change(&self, change: impl FnOnce(&mut EngineReading)) {
+        change(self.request.lock().reading.as_mut().unwrap());
+    }
+}
+
+impl Drop for Sidecar {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
 }
 
 fn now_us(started: Instant) -> u64 {
@@ -125,8 +148,7 @@ impl Site {
             key: Arc::new(|| None),
             replica_timeout: 3_600 * SECOND,
         };
-        let config =
-            RouterConfig { engines, admission: Default::default(), journal: Default::default(), is_on_demand: false };
+        let config = RouterConfig { engines, admission: Default::default(), journal: Default::default() };
         let limits = TokenLimits { max_bytes: 1 << 20, max_concurrent: 4, timeout: SECOND, request_wait: SECOND };
         let tokenizers = Arc::new(Tokenizers::new(Default::default(), limits));
         let router = Router::new(read, tokenizers, config, tokio::runtime::Handle::current());
@@ -182,6 +204,33 @@ impl Site {
     fn report(&mut self, report: ReportRequest) {
         let delta = prefixd_proto::engines::report(report, &mut DropCounts::default()).unwrap();
         self.apply_delta(Delta::Engine(Box::new(delta)));
+    }
+
+    /// Registers an engine of the tenant `t`, and sends a heartbeat for it every second.
+    fn start_sidecar(&mut self, replica: &str) -> Sidecar {
+        let epoch = self.register("t", replica, &format!("http://{replica}.invalid:8000"));
+        let rank = RankReading { running_requests: Some(0), waiting_requests: Some(0), ..Default::default() };
+        let rank = RankReading { work_counter: Some(0), generated_tokens: Some(0), ..rank };
+        let request = Arc::new(Mutex::new(HeartbeatRequest {
+            tenant_id: "t".into(),
+            model_id: "m".into(),
+            replica_id: replica.into(),
+            epoch,
+            reading: Some(EngineReading { ranks: vec![rank], ..Default::default() }),
+            ..Default::default()
+        }));
+        let (shared, view, started) = (Arc::clone(&request), self.index.view(), self.started);
+        let task = tokio::spawn(async move {
+            loop {
+                if let Some(reading) = &mut shared.lock().reading {
+                    reading.number += 1;
+                }
+                let (id, heartbeat) = prefixd_proto::engines::heartbeat(&shared.lock(), now_us(started));
+                view.record_heartbeat(&id, heartbeat).unwrap();
+                sleep(SECOND).await;
+            }
+        });
+        Sidecar { request, task }
     }
 
     /// Reports a cached prompt as ReportCacheState does.
@@ -351,6 +400,30 @@ async fn a_gateway_excludes_and_allows_engines_by_any_name() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_allowed_url_names_no_engine_at_another_address() {
+    let url = "http://allowed.invalid:8000";
+    for id in [url, "allowed.invalid:8000"] {
+        let mut site = Site::with_engines(&["a"]);
+        site.register("t", id, "http://elsewhere.invalid:8000");
+        for name in [url, "http://allowed.invalid:8000/v1"] {
+            let route = site.route_in("t", &completion(1), &[], &[name]).await.unwrap();
+            assert_eq!(route.replica.url.as_ref().unwrap().to_string(), url, "{name} with the id {id}");
+        }
+        assert_eq!(site.chosen_in("t", &[id], &[]).await, "a");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_gateway_cannot_use_a_salt_that_the_proxy_sets() {
+    let site = Site::with_engines(&["a"]);
+    for (salt, is_matched) in [("own", true), ("prefixd-0123", false)] {
+        let body = json!({"model": "m", "prompt": tokens(1), "cache_salt": salt});
+        let first = site.route(&body).await;
+        assert_eq!(first.summary.has_prompt, is_matched, "{salt}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_engine_that_keeps_failing_is_avoided_briefly_and_only_by_its_tenant() {
     let mut site = Site::with_engines(&["a", "b"]);
     site.register("other", "a", "http://a.invalid:8000");
@@ -361,7 +434,7 @@ async fn an_engine_that_keeps_failing_is_avoided_briefly_and_only_by_its_tenant(
         site.respond("a", &[NO_RESPONSE]).await;
         assert_eq!(site.chosen().await, "b");
         assert_eq!(site.chosen_in("other", &[], &[]).await, "a b");
-        assert_eq!(site.router.findings(), []);
+        assert_eq!(site.router.findings()[0].problem, "the engine a.invalid:8000 fails requests");
         sleep(10 * SECOND).await;
         assert_eq!(site.chosen().await, "a b");
     }
@@ -378,7 +451,8 @@ async fn an_engine_outlives_its_sidecar_until_its_requests_fail() {
         site.chosen().await;
         site.respond("b", &[200]).await;
         sleep(40 * SECOND).await;
-        assert_eq!(site.chosen().await, "a b");
+        let expected = if is_killed { "a b" } else { "a" };
+        assert_eq!(site.chosen().await, expected);
         assert_eq!(site.router.replicas_without_sidecars(), [], "it may have shut down with its sidecar");
 
         site.apply(Command::ClearReplicas(vec![id.clone()]));
@@ -389,7 +463,7 @@ async fn an_engine_outlives_its_sidecar_until_its_requests_fail() {
             site.respond("b", &[200]).await;
             assert_eq!(site.router.replicas_without_sidecars(), std::slice::from_ref(&id));
         }
-        assert_eq!(site.chosen().await, "a b");
+        assert_eq!(site.chosen().await, expected);
         let route = site.route_in("t", &completion(1), &[], &["b"]).await.unwrap();
         assert_eq!((route.cached_tokens, route.is_estimate), (0, true));
 

@@ -81,7 +81,12 @@ fn find_members(
     }
     let are_listed = defined.is_some() || trusted.is_some();
     if replicas.is_empty() {
-        return Err(if all.count() == 0 { Reason::NoEngine } else { Reason::NoneAllowed });
+        return Err(match all.count() {
+            // After `NoEngine`, a gateway would go on using the last known addresses.
+            0 if is_for_gateway && pools.has_ended_registration => Reason::UnknownModel,
+            0 => Reason::NoEngine,
+            _ => Reason::NoneAllowed,
+        });
     }
     Ok(Members { replicas, are_listed })
 }

@@ -86,8 +86,6 @@ pub struct RouterConfig {
     pub admission: AdmissionConfig,
     /// The access log.
     pub journal: JournalConfig,
-    /// True if the node has no setting of the router, and has started it only to answer Choose.
-    pub is_on_demand: bool,
 }
 
 /// Chooses engines.
@@ -127,8 +125,6 @@ impl Router {
             journal: Arc::clone(&journal),
             origin: environment::random(),
             predecessor_at: Mutex::default(),
-            is_on_demand: config.is_on_demand,
-            is_choose_in_use: config.is_on_demand.into(),
             index: Arc::clone(&index),
             pools: Arc::clone(&pools),
             identifier: Arc::clone(&identifier),
@@ -200,7 +196,7 @@ impl Router {
         let tenant = self.pools.tenant(tenant)?;
         let prompt = Arc::new(parse(body.to_vec().into(), Api::Unknown, None)?);
         let serving = filter::serving(&tenant.pools().registered, &prompt.model)?;
-        let candidates = Candidates::new(tenant, serving, &prompt.model, self.filters(None)).ok()?;
+        let candidates = Candidates::new(tenant, serving, &prompt.model, self.filters()).ok()?;
         let (tokens, _) = self.tokenizer().tokenize(candidates.tokenizers(&prompt, None, None), prompt, true);
         Some(tokens.await?.into_iter().next()?.ids)
     }
@@ -237,7 +233,7 @@ impl Router {
             ..PoolKey::default()
         };
         let index = self.index();
-        let filters = self.filters(None);
+        let filters = self.filters();
         let mut candidates = match Candidates::sample(&tenant, &pools, &key, environment::random(), filters) {
             Some(sample) => sample,
             None => prompt_candidates(tenant, key.pool.as_deref(), request, filters)?.or_sample(

@@ -18,10 +18,10 @@ impl Router {
         } else {
             filter::serving(&members.replicas, model).map(|serving| serving.replicas).unwrap_or_default()
         };
-        replicas.retain(|replica| {
-            let is_leaving = replica.reports == Reports::Draining || replica.engine.service() != Service::Active;
-            !is_leaving && replica.role != Role::Prefill
-        });
+        replicas.retain(|one| !one.is_gone && one.engine.service() == Service::Active && one.role != Role::Prefill);
+        if replicas.iter().any(|replica| replica.reports != Reports::Draining) {
+            replicas.retain(|replica| replica.reports != Reports::Draining);
+        }
         replicas
     }
 }

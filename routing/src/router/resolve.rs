@@ -2,7 +2,7 @@
 
 use crate::Reason;
 use crate::engines::client_keys::{PassedKey, Validity};
-use crate::engines::config::{DEFAULT_POOL, DefinedPools};
+use crate::engines::config::{DEFAULT_POOL, DefinedPools, EngineConfig};
 use crate::engines::engine::Engine;
 use crate::engines::filter::{self, Replicas};
 use crate::engines::health::Condition;
@@ -16,6 +16,7 @@ use crate::request::body::MAX_MEMORY_WAIT;
 use crate::request::model_field::{find_model, model_in_query};
 use crate::request::parse::{api_of_path, completion_of};
 use crate::request::prompt::{Api, Prompt};
+use crate::request::sanitize::has_salt_of_key;
 use crate::router::members::{engines_of, members, members_for, unregistered_allowed};
 use crate::router::request::RouteRequest;
 use prefixd_index::limits::MAX_ID_BYTES;
@@ -30,7 +31,7 @@ const GATEWAY_MEMORY_WAIT: Duration = Duration::from_secs(1);
 pub(super) struct Resolved<'a> {
     pub(super) request: &'a RouteRequest<'a>,
     pub(super) tenant: Arc<Tenant>,
-    /// `None` if the body is no JSON object, or wasn't read, or if the client's key is doubtful.
+    /// `None` if the body is no JSON object, or wasn't read, or if the client's key or salt is doubtful.
     pub(super) prompt: Option<Arc<Prompt>>,
     /// True if the engines of the model probably refuse the client's key.
     pub(super) is_key_doubtful: bool,
@@ -66,7 +67,7 @@ enum Likelihood {
 impl<'a> Resolved<'a> {
     /// Parses a request. At the proxy, a request without a pool uses the first pool that has its stored response or its
     /// model.
-    pub(super) async fn new(tenant: Arc<Tenant>, request: &'a RouteRequest<'a>) -> Self {
+    pub(super) async fn new(tenant: Arc<Tenant>, request: &'a RouteRequest<'a>, config: &EngineConfig) -> Self {
         let max_wait = if request.is_proxied() { MAX_MEMORY_WAIT } else { GATEWAY_MEMORY_WAIT };
         let call = request.frontend.choose_call();
         let prompt = match call.filter(|call| !call.token_ids.is_empty()) {
@@ -82,7 +83,9 @@ impl<'a> Resolved<'a> {
             call.resolved_model.get_or_init(|| model.clone());
         }
         let is_key_doubtful = is_key_doubtful(&tenant, request, &model).await;
-        let prompt = prompt.filter(|_| !is_key_doubtful);
+        // Only the proxy sets the salts of keys. Any other caller could use one to test another tenant's prompts.
+        let may_have_any_salt = request.is_proxied() || config.trusts_clients || !config.separates_tenants;
+        let prompt = prompt.filter(|prompt| !is_key_doubtful && (may_have_any_salt || !has_salt_of_key(prompt)));
         if let Some((notes, prompt)) = request.frontend.notes().zip(prompt.as_ref()) {
             notes.stream.get_or_init(|| prompt.stream);
         }

@@ -83,6 +83,8 @@ pub(crate) struct RequestSummary {
     pub(crate) has_body: bool,
     /// True if the body has a prompt for a generation, whose length is known or estimated.
     pub(crate) has_prompt: bool,
+    /// True if the body asks for a stream.
+    pub(crate) is_stream: bool,
     /// True if the engine has to compute something for the request.
     pub(crate) is_inference: bool,
     pub(crate) refers_to_stored_response: bool,

@@ -17,7 +17,7 @@ impl Router {
     /// spared key, whose request can wait in prefixd's queue.
     pub(super) fn filters_for(&self, resolved: &Resolved<'_>, replicas: &[Arc<Replica>], policy: Policy) -> Filters {
         let request = resolved.request;
-        let filters = self.filters(request.subset);
+        let filters = self.request_filters(resolved);
         let may_wait = self.orders_prefills(policy) && request.is_proxied() && !resolved.is_key_doubtful;
         if filters.max_waiting_requests == 0 || !may_wait || !is_spared(resolved, replicas) {
             return filters;
@@ -34,7 +34,7 @@ impl Router {
         if limit == 0 {
             return None;
         }
-        let filters = self.filters(None);
+        let filters = self.filters();
         let is_spared = is_spared(resolved, &candidates.decode);
         let now = Instant::now();
         let mut places: u32 = 0;

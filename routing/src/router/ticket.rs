@@ -2,7 +2,7 @@
 //! work in the ledger, the engine's health, and session affinity.
 
 use crate::engines::engine::{Engine, Serves};
-use crate::engines::failures::Blame;
+use crate::engines::failures::{Blame, Observer};
 use crate::engines::health::{Caller, TimedPrefill};
 use crate::identify::{Identifier, Placed};
 use crate::live::Assigned;
@@ -14,6 +14,7 @@ use crate::router::Router;
 use crate::router::route::Route;
 use prefixd_net::keys::ClientId;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -23,15 +24,7 @@ const MIN_WAIT: Duration = Duration::from_millis(500);
 const MAX_REFUSAL_DELAY: Duration = Duration::from_secs(2);
 /// Status of a delivery that got no response.
 pub(crate) const NO_RESPONSE: u16 = 502;
-
-/// Who holds a ticket.
-#[derive(Copy, Clone, PartialEq, Eq)]
-pub(crate) enum Observer {
-    /// A frontend that depends on a gateway's reports. The request may outlast the ticket.
-    Gateway,
-    /// The proxy. The request ends with the ticket, and the proxy assigns the blame for a failure after its retries.
-    Proxy,
-}
+const GATEWAY_TIMEOUT: u16 = 504;
 
 /// A request in flight. Dropping it ends the request. Events may be missing or repeated.
 pub(crate) struct Ticket {
@@ -41,6 +34,8 @@ pub(crate) struct Ticket {
     /// The client to which a stored response will belong.
     pub(crate) author: Option<ClientId>,
     observer: Observer,
+    /// True if a gateway reports on an engine that other tenants may use at the proxy.
+    is_unverified: bool,
     /// True once the proxy has begun to pass the response on.
     is_relayed: bool,
     api: Api,
@@ -48,6 +43,8 @@ pub(crate) struct Ticket {
     is_inference: bool,
     /// True while the engine's health counts the request as open.
     is_open: bool,
+    /// Its number from [`Engine::await_request`], while it is open.
+    awaited: Option<u64>,
     /// Its number in the engine's slot queue, while it is open on an engine with slots.
     pub(crate) queue_number: Option<u64>,
     /// Set if the engine had no other request of this node, so that the prefill can be timed.
@@ -88,10 +85,15 @@ impl Router {
         let sent_at = Instant::now();
         let is_alone = summary.is_inference && engine.health().open_request(&caller, sent_at);
         let is_timed = is_alone && route.pull().is_none();
-        let timed_prefill = is_timed.then(|| TimedPrefill {
-            tokens: route.prompt_tokens.saturating_sub(route.cached_tokens),
-            tokens_ahead: route.assigned.tokens_ahead(first),
-        });
+        let uncached_tokens = route.prompt_tokens.saturating_sub(route.cached_tokens);
+        let tokens_ahead = || route.assigned.tokens_ahead(first);
+        let timed_prefill = is_timed.then(|| TimedPrefill { tokens: uncached_tokens, tokens_ahead: tokens_ahead() });
+        let most_tokens = if route.is_estimate { route.prompt_tokens } else { uncached_tokens };
+        let is_stream = summary.is_stream && route.tenant().has_first_tokens.load(Ordering::Relaxed);
+        let awaited =
+            summary.is_inference.then(|| engine.await_request(most_tokens, tokens_ahead, is_stream)).flatten();
+        let is_unverified =
+            observer == Observer::Gateway && self.pools.config().separates_tenants && engine.is_listed();
         let needs_slot = summary.is_inference && route.replica.slots > 0;
         let queue_number = needs_slot.then(|| engine.slot_queue.lock().push());
         route.assigned.update(&Progress::Tracked);
@@ -101,10 +103,12 @@ impl Router {
             caller,
             author: None,
             observer,
+            is_unverified,
             is_relayed: false,
             api: summary.api,
             is_inference: summary.is_inference,
             is_open: summary.is_inference,
+            awaited,
             queue_number,
             timed_prefill,
             placements: route.placements.take(),
@@ -127,7 +131,7 @@ impl Ticket {
         if let Some(prefill) = self.timed_prefill.take() {
             self.engine.health().record_prefill(prefill, now - self.sent_at);
         }
-        self.engine.record_success(now);
+        self.engine.record_success(self.observer, now);
         self.placements = None;
     }
 
@@ -220,6 +224,7 @@ impl Ticket {
             return;
         }
         self.state = State::Answered;
+        self.assigned.tenant.has_first_tokens.store(true, Ordering::Relaxed);
         self.assigned.update(&Progress::FirstToken);
         if let Some(prefill) = self.timed_prefill {
             self.engine.health().record_prefill(prefill, self.sent_at.elapsed());
@@ -234,6 +239,8 @@ impl Ticket {
         }
         if self.is_waiting() {
             self.record_success();
+        } else if self.is_inference {
+            self.engine.record_token();
         }
         self.state = State::Complete;
         self.assigned.update(&Progress::Ended);
@@ -244,7 +251,7 @@ impl Ticket {
     pub(crate) fn fail(&mut self, status: u16) {
         if self.state == State::Complete && self.is_relayed && self.is_inference {
             // The body has broken off after a successful head.
-            self.engine.blame(Blame::Likely);
+            self.engine.blame(self.observer, Blame::Likely);
         }
         if matches!(self.state, State::Complete | State::Failed) {
             return;
@@ -255,11 +262,13 @@ impl Ticket {
             self.assigned.update(&Progress::Ended);
         } else {
             self.metrics.responses(if status < 500 { "rejected" } else { "failed" }).inc();
-            self.assigned.update(&Progress::Failed);
+            // A failed prompt goes on counting as load.
+            self.assigned.update(if self.is_unverified { &Progress::Rejected } else { &Progress::Failed });
             self.withdraw_placements();
         }
+        self.stop_awaiting(matches!(status, NO_RESPONSE | GATEWAY_TIMEOUT));
         if self.is_inference && status < 500 {
-            self.engine.record_rejection();
+            self.engine.record_rejection(self.observer);
         }
         if status == 400 {
             self.engine.doubt_rank_numbers();
@@ -268,9 +277,9 @@ impl Ticket {
             self.engine.record_error(&self.caller);
         }
         if self.is_inference && (is_late || self.is_relayed) {
-            self.engine.blame(if status == 400 { Blame::Unlikely } else { Blame::Likely });
+            self.engine.blame(self.observer, if status == 400 { Blame::Unlikely } else { Blame::Likely });
         } else if self.is_inference && self.observer == Observer::Gateway {
-            self.engine.blame(Blame::of_status(status));
+            self.engine.blame(self.observer, Blame::of_status(status));
         }
         self.close(false);
     }
@@ -286,7 +295,13 @@ impl Ticket {
         self.close(false);
     }
 
-    /// Ends a request that its gateway no longer waits for, or no longer reports. The engine isn't at fault.
+    /// Ends a request that its gateway no longer waits for. After a long silence, the engine may be at fault.
+    pub(crate) fn abandon(&mut self) {
+        self.stop_awaiting(true);
+        self.cancel();
+    }
+
+    /// Ends a request that its gateway no longer reports, or has replaced. The engine isn't at fault.
     pub(crate) fn cancel(&mut self) {
         if !matches!(self.state, State::Complete | State::Failed) {
             self.assigned.update(&Progress::Ended);
@@ -344,7 +359,7 @@ impl Ticket {
         self.placements = None;
         self.decoder_placements = None;
         if self.is_inference {
-            self.engine.record_success(Instant::now());
+            self.engine.record_success(self.observer, Instant::now());
             if let Some(name) = &self.caller.model
                 && self.engine.serves(name) == Some(Serves::No)
             {
@@ -359,7 +374,14 @@ impl Ticket {
         }
     }
 
+    fn stop_awaiting(&mut self, is_abandoned: bool) {
+        if let Some(number) = self.awaited.take() {
+            self.engine.end_awaited_request(number, is_abandoned);
+        }
+    }
+
     fn close(&mut self, was_unanswered: bool) {
+        self.stop_awaiting(false);
         if let Some(number) = self.queue_number.take() {
             self.engine.slot_queue.lock().remove(number);
         }

@@ -4,7 +4,7 @@
 
 use crate::auth::token_file::{LineError, TokenFileError, check_token, token_lines};
 use crate::auth::{TokenHash, token_hash};
-use prefixd_net::keys::{ANY_TENANT, ClientId, Key, Right};
+use prefixd_net::keys::{self, ANY_TENANT, ClientId, Key, Right, TenantSecrets, keyed_salt};
 use std::collections::{HashMap, HashSet};
 use std::num::NonZeroU16;
 use std::sync::Arc;
@@ -27,11 +27,15 @@ impl KeysByToken {
     pub fn parse(content: &[u8]) -> Result<Self, TokenFileError> {
         let mut keys = HashMap::new();
         let mut tenant_count = 0;
+        let mut secrets = Vec::new();
         for (number, line) in token_lines(content)? {
             let (token, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
             let in_line = |source| TokenFileError::Line { number, source };
             check_token(token).map_err(in_line)?;
-            let key = keys.entry(token_hash(token)).or_insert_with(|| new_key(token));
+            let key = keys.entry(token_hash(token)).or_insert_with_key(|token_hash| {
+                secrets.push((*token_hash, keys::hash(&[b"salt", token.as_bytes()])));
+                new_key(token)
+            });
             tenant_count += add_line(key, rest).map_err(in_line)?;
             if keys.len() > MAX_TOKENS || tenant_count > MAX_TENANTS {
                 return Err(TokenFileError::TooManyTokensOrTenants {
@@ -43,9 +47,10 @@ impl KeysByToken {
         mark_rivals(&mut keys);
         if !has_several_inferring_tenants(&keys) {
             for key in keys.values_mut() {
-                key.uses_tenant_salt = false;
+                key.tenant_secrets = None;
             }
         }
+        make_salts_secret(&mut keys, &secrets);
         assign_default_priority(&mut keys);
         Ok(Self(keys.into_iter().map(|(hash, key)| (hash, Arc::new(key))).collect()))
     }
@@ -76,6 +81,28 @@ fn has_several_inferring_tenants(keys: &HashMap<TokenHash, Key>) -> bool {
     tenants.len() > 1 || tenants.contains(ANY_TENANT)
 }
 
+/// Derives each salt from the first token of the file that infers with it. All nodes then have the same salts, which
+/// change only with that token. `secrets` has the secret of each token, in the order of the file.
+fn make_salts_secret(keys: &mut HashMap<TokenHash, Key>, secrets: &[(TokenHash, u128)]) {
+    let mut of_texts = HashMap::new();
+    let mut of_tenants = TenantSecrets::default();
+    for (token_hash, secret) in secrets {
+        let Some(key) = keys.get_mut(token_hash) else { continue };
+        let Some(tenants) = key.tenants.get(&Right::Infer) else { continue };
+        if let Some(text) = key.salt.take() {
+            key.salt = Some(Arc::clone(of_texts.entry(text).or_insert_with_key(|text| keyed_salt(*secret, text))));
+        } else if key.tenant_secrets.is_some() {
+            for tenant in tenants {
+                of_tenants.0.entry(tenant.clone()).or_insert(*secret);
+            }
+        }
+    }
+    let of_tenants = Arc::new(of_tenants);
+    for secrets in keys.values_mut().filter_map(|key| key.tenant_secrets.as_mut()) {
+        secrets.clone_from(&of_tenants);
+    }
+}
+
 /// If any key has a priority, all keys need one: a key without could outrank the others through the priority header.
 fn assign_default_priority(keys: &mut HashMap<TokenHash, Key>) {
     if keys.values().any(|key| key.priority.is_some()) {
@@ -87,7 +114,12 @@ fn assign_default_priority(keys: &mut HashMap<TokenHash, Key>) {
 
 /// Returns a key without rights. Its name is empty until [`add_line`] has read its first line.
 fn new_key(token: &str) -> Key {
-    Key { client: ClientId::of_token(token), shares_engines: true, uses_tenant_salt: true, ..Key::default() }
+    Key {
+        client: ClientId::of_token(token),
+        shares_engines: true,
+        tenant_secrets: Some(Arc::default()),
+        ..Key::default()
+    }
 }
 
 /// Adds the tenants and the options of a line to a key, and returns the number of tenants.
@@ -124,7 +156,7 @@ fn set_option(key: &mut Key, option: &str, value: &str) -> Result<(), LineError>
             key.client = ClientId::of_name(value);
         }
         "salt" if !value.is_empty() => key.salt = Some(value.into()),
-        "cache" if value == "shared" => key.uses_tenant_salt = false,
+        "cache" if value == "shared" => key.tenant_secrets = None,
         "engines" if value == "own" => key.shares_engines = false,
         "weight" => key.weight = Some(value.parse::<NonZeroU16>().map_err(|_| LineError::InvalidWeight)?),
         "priority" => key.priority = Some(value.parse().map_err(|_| LineError::InvalidPriority)?),
@@ -234,8 +266,34 @@ mod tests {
             ("a t\nb u cache=shared", true),
         ] {
             let keys = KeysByToken::parse(content.as_bytes()).unwrap();
-            assert_eq!(keys.get(&token_hash("a")).unwrap().uses_tenant_salt, expected, "{content}");
+            assert_eq!(keys.get(&token_hash("a")).unwrap().tenant_secrets.is_some(), expected, "{content}");
         }
+    }
+
+    /// The salt with which a token infers for the tenant `t`.
+    fn salt(content: &str, token: &str) -> Arc<str> {
+        let keys = KeysByToken::parse(content.as_bytes()).unwrap();
+        let key = keys.get(&token_hash(token)).unwrap();
+        key.salt.clone().unwrap_or_else(|| key.tenant_secrets.as_ref().unwrap().salt("t"))
+    }
+
+    #[test]
+    fn a_salt_depends_on_the_first_token_that_infers_with_it_and_on_no_other() {
+        let of_tenant = salt("a t\nz u", "a");
+        for (content, token) in [
+            ("y u\na t\nb t", "b"),
+            ("y report:t\nx t salt=s\nw t cache=shared\na t\nz u", "a"),
+            ("any infer:*\na t", "any"),
+        ] {
+            assert_eq!(salt(content, token), of_tenant, "{content}");
+        }
+        assert_ne!(salt("b t\nz u", "b"), of_tenant);
+        assert_ne!(salt("any infer:*", "any"), salt("other infer:*", "other"));
+
+        let of_text = salt("a t salt=s", "a");
+        assert_eq!(salt("y report:t salt=s\na t salt=s\nb u salt=s", "b"), of_text);
+        assert_ne!(salt("b t salt=s", "b"), of_text);
+        assert_ne!(salt("a t salt=other", "a"), of_text);
     }
 
     #[test]
@@ -257,7 +315,7 @@ mod tests {
         assert_ne!(c.client, d.client);
         assert_eq!(&*a.name, "x");
         assert_eq!(&*c.name, "t");
-        assert_eq!(a.salt.as_deref(), Some("s"));
+        assert!(a.salt.is_some() && b.salt.is_none());
         assert!(a.shares_engines);
         assert!(!b.shares_engines);
     }

@@ -1,17 +1,19 @@
-//! The part of an extension that runs without any of its settings: it answers the service `prefixd.gateway.v1.Gateway`.
+//! The part of an extension that runs without any of its settings: it answers the service `prefixd.gateway.v1.Gateway`,
+//! and the commands for engines.
 
 use crate::recent_lookups::RecentPrompt;
 use futures::future::BoxFuture;
 use prefixd_index::engine::ReplicaId;
 use prefixd_net::links::{Frames, SharedState};
 use prefixd_proto::gateway::{ChooseRequest, ChooseResponse, ReportProgressRequest};
+use prefixd_raft::AdminExtension;
 use prometheus_client::registry::Registry;
 use std::sync::Arc;
 use tonic::Status;
 
 /// Chooses engines for gateways, together with the choosers of the other nodes. The gRPC port has authorized and
-/// validated each request.
-pub trait Chooser: Send + Sync {
+/// validated each request. [`AdminExtension`] has the calls on the node port.
+pub trait Chooser: AdminExtension {
     /// Answers Choose. A dry run is neither counted nor remembered.
     ///
     /// # Errors

@@ -28,7 +28,7 @@ pub struct Started {
     pub extension: Option<Arc<dyn Extension>>,
 }
 
-/// A running extension. [`AdminExtension`] has its calls on the node port.
+/// A running extension that has settings.
 pub trait Extension: AdminExtension {
     /// Returns the current problems of the extension.
     fn findings(&self) -> Vec<Finding>;

@@ -173,9 +173,10 @@ impl<'a> Startup<'a> {
         let node = &index.node;
         // The extension holds the node, so the node must not hold the extension.
         let extension = extension.map(Arc::downgrade);
-        node.set_admin_extension(extension.clone().map(|extension| extension as Weak<dyn AdminExtension>));
+        let chooser = chooser.map(Arc::downgrade);
+        node.set_admin_extension(chooser.clone().map(|chooser| chooser as Weak<dyn AdminExtension>));
         self.set_activity_handler(node, extension.clone());
-        self.set_finding_source(index, kubernetes_failures, extension, chooser.map(Arc::downgrade));
+        self.set_finding_source(index, kubernetes_failures, extension, chooser);
     }
 
     /// Adds the findings (problems for an operator to fix) of all other parts to the status of the Raft node.

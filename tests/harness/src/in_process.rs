@@ -56,7 +56,7 @@ impl Server {
         Self::launch(flags, FixedLimits::default(), None).await
     }
 
-    /// Starts a node without waiting until it is ready. Without its settings, the extension starts on demand.
+    /// Starts a node without waiting until it is ready.
     pub async fn launch(flags: &[(&str, &str)], limits: FixedLimits, extension: Option<NodeExtension>) -> Self {
         prefixd_server::startup::process::raise_file_limit();
         let dir = tempfile::tempdir().unwrap();

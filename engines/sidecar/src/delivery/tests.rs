@@ -1,5 +1,6 @@
 use super::*;
 use crate::budget::Budget;
+use crate::stats::EngineStats;
 use crate::subscription::Update;
 use prefixd_proto::engine::CacheCounters;
 use prefixd_proto::inferencecache::ReplicaStats;
@@ -118,7 +119,7 @@ async fn each_address_each_lost_registration_and_each_reading_reaches_the_cluste
     let cluster = Arc::new(QuickCluster::default());
     let (updates, received) = mpsc::channel(1);
     let identity = watch::Sender::new(Identity::default());
-    let stats = watch::Sender::new(None);
+    let stats = watch::Sender::default();
     let inputs = Inputs {
         updates: received,
         share: Arc::new(Budget::default()).share(),
@@ -138,7 +139,8 @@ async fn each_address_each_lost_registration_and_each_reading_reaches_the_cluste
 
         cluster.0.send_modify(|known| known.address = None);
         let load = ReplicaStats { running_requests: Some(round), ..Default::default() };
-        stats.send_replace(Some(EngineStats { stats: load.clone(), counters: Some(CacheCounters::default()) }));
+        let measured = EngineStats { stats: load.clone(), counters: Some(CacheCounters::default()) };
+        stats.send_replace(Measurements { stats: Some(measured), reading: None });
         cluster.wait_for("another registration", is_reported).await;
         let is_current = |known: &Known| known.heartbeat.epoch == known.epoch;
         cluster.wait_for("the load", |known| is_current(known) && known.heartbeat.stats.as_ref() == Some(&load)).await;

@@ -267,11 +267,9 @@ async fn the_other_calls_answer_the_same_after_the_first_choice() {
         (pd_route, route.reason_code, matches, fleet.server.internal("GET", "/extension/page.js", "").await.0)
     };
     let before = answers().await;
-    assert_eq!(fleet.server.metric("prefixd_route_memory_bytes").await, None);
     for _ in 0..20 {
         fleet.choose(of_tokens(tokens())).await;
     }
-    assert!(fleet.server.metric("prefixd_route_memory_bytes").await.is_some());
     assert_eq!(answers().await, before);
     assert!(!fleet.server.get("/metrics").await.1.contains("prefixd_engine_condition"));
     fleet.stop().await;

@@ -68,8 +68,7 @@ impl Proxy {
         let pools = self.router.pools();
         let may_share = right == Right::Infer && key.shares_engines;
         if own != operator && may_share && pools.has_operator_pools() && !pools.has_registrations(own) {
-            // The space keeps this salt distinct from every salt in the token file.
-            let tenant_salt = || key.uses_tenant_salt.then(|| format!("tenant {own}").into());
+            let tenant_salt = || Some(key.tenant_secrets.as_ref()?.salt(own));
             Ok((operator, key.salt.clone().or_else(tenant_salt)))
         } else {
             Ok((own, key.salt.clone()))

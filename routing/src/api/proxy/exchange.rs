@@ -5,7 +5,7 @@ use crate::api::proxy::call::Call;
 use crate::api::proxy::protection::Protection;
 use crate::api::recorder::Recorder;
 use crate::engines::engine::Engine;
-use crate::engines::failures::Blame;
+use crate::engines::failures::{Blame, Observer};
 use crate::router::request::EngineIds;
 use crate::router::route::Route;
 use prefixd_net::tls::ConnectionSlot;
@@ -114,7 +114,7 @@ impl Exchange {
     /// Counts a failure against an engine before a retry has confirmed it. The retry may take long on a full engine,
     /// and an engine that fails quickly would attract requests in the meantime.
     pub(super) fn suspect_engine(&mut self, engine: &Arc<Engine>) {
-        engine.blame(Blame::Likely);
+        engine.blame(Observer::Proxy, Blame::Likely);
         self.suspects.push(Suspect { engine: Arc::clone(engine), blamed_at: Instant::now() });
     }
 

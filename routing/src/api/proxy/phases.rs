@@ -11,11 +11,11 @@ use crate::api::proxy::{cors, headers, incoming, models, paths, relay};
 use crate::api::recorder::Phase;
 use crate::engines::client_keys::{PassedKey, Validity, checks_keys};
 use crate::engines::engine::Engine;
-use crate::engines::failures::Blame;
+use crate::engines::failures::{Blame, Observer};
 use crate::router::request::RouteRequest;
 use crate::router::resolve::{has_several_models, is_model_away};
 use crate::router::route::Route;
-use crate::router::ticket::{Observer, Ticket};
+use crate::router::ticket::Ticket;
 use axum::body::{Body, HttpBody};
 use axum::http::header::{ACCEPT_ENCODING, CONTENT_LENGTH};
 use axum::http::{Method, StatusCode};
@@ -303,7 +303,9 @@ impl Exchange {
             }
             // The client has named a model or a response that doesn't exist.
             Some(404) => self.withdraw_blame(),
-            Some(status) if self.attempts == 1 => last.route.replica.engine.blame(Blame::of_status(status)),
+            Some(status) if self.attempts == 1 => {
+                last.route.replica.engine.blame(Observer::Proxy, Blame::of_status(status))
+            }
             _ => self.withdraw_blame(),
         }
     }

@@ -1,40 +1,87 @@
-//! Engines that the node doesn't contact. Their registrations describe them, and gateways report their failures.
+//! Engines that the node doesn't contact. Their registrations describe them, their sidecars read them, and real requests
+//! take the place of canaries.
 
 use crate::engines::engine::{Engine, State};
-use crate::engines::health::{Caller, Condition, Health};
+use crate::engines::health::{Condition, Health};
+use prefixd_index::delta::Heartbeat;
 use prefixd_index::engine::Registration;
 use prefixd_kinds::Kind;
+use prefixd_kinds::metrics::MAX_RANKS;
 use prefixd_kinds::models::ServedModel;
+use prefixd_kinds::reading::EngineReading;
 use prefixd_net::BaseUrl;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
 use tokio::time::Instant;
 
+/// Age from which a sidecar's reading no longer counts. A reading of an engine that hangs can take several seconds.
+const READING_LIMIT_US: u64 = 10_000_000;
+/// Age from which the heartbeat of one sidecar yields to that of another.
+const HEARTBEAT_LIMIT_US: u64 = 3_000_000;
+
+/// What heartbeats have said of an engine.
+#[derive(Debug, Default)]
+pub(super) struct Stated {
+    pub(super) ranks: Range<u32>,
+    context_tokens: Option<u64>,
+    reading_number: Option<u64>,
+    /// Cluster time of the latest reading, while that counts.
+    read_us: Option<u64>,
+}
+
 impl Engine {
-    /// Creates an engine that the node never contacts, and that counts as healthy. `url` is for gateways.
+    /// Creates an engine that the node never contacts. It counts as healthy without a reading. `url` is for gateways.
     pub(crate) fn uncontacted(id: Arc<str>, url: Option<BaseUrl>) -> Self {
         let address = url.as_ref().and_then(|url| Some(SocketAddr::new(url.ip()?, url.port())));
         let mut health = Health::default();
-        health.record_probe(Condition::Healthy, Instant::now());
+        health.forget_probes();
         let state = State { health, shared_condition: Condition::Healthy, ..State::default() };
         Self { address, gateway_url: url, state: state.into(), ..Self::with_id(id) }
     }
 
-    /// True if the node may open connections to the engine.
+    /// True if the node may open connections to the engine, to read it and to send it canaries.
     pub(crate) fn may_be_contacted(&self) -> bool {
         self.url.is_some()
     }
 
-    /// Takes the kind and the models from the engine's registrations. The further names of its model come from a
-    /// heartbeat, and so do its ranks unless they are empty.
-    pub(crate) fn describe(&self, registrations: &[&Registration], other_names: &[String], ranks: Range<u32>) {
+    /// Records a new reading in the heartbeats of the engine's replicas, and forgets one that is too old. Of several
+    /// sidecars only the first counts, because their counters would seem to fall.
+    pub(crate) fn read_heartbeats(&self, heartbeats: &[Heartbeat], now_us: u64) {
+        let mut recent = heartbeats.iter().filter(|heartbeat| now_us < heartbeat.at_us + HEARTBEAT_LIMIT_US);
+        let latest = recent.find_map(|heartbeat| Some((prefixd_proto::engines::reading(heartbeat)?, heartbeat.at_us)));
+        if let Some((message, at_us)) = latest
+            && self.state.lock().stated.reading_number.replace(message.number) != Some(message.number)
+        {
+            let read_us = at_us.saturating_sub(message.age_ms.saturating_mul(1_000));
+            self.state.lock().stated.read_us = Some(read_us);
+            // The index service counts the cache hits of heartbeats.
+            self.record_reading(EngineReading::from_message(&message, read_us as f64 / 1e6), read_us);
+        }
+        self.update(|state| {
+            if state.stated.read_us.take_if(|read_us| now_us >= *read_us + READING_LIMIT_US).is_some() {
+                state.health.forget_probes();
+                state.load.forget_metrics();
+            }
+        });
+    }
+
+    /// Takes the kind and the models from the engine's registrations, and the rest from its latest heartbeat.
+    pub(crate) fn describe(&self, registrations: &[&Registration], heartbeat: Option<&Heartbeat>) {
+        let mut state = self.state.lock();
+        if let Some(&Heartbeat { first_rank, ranks, context_tokens, .. }) = heartbeat {
+            if ranks > 0 {
+                state.stated.ranks = first_rank..first_rank.saturating_add(ranks.min(MAX_RANKS as u32));
+            }
+            state.stated.context_tokens = Some(context_tokens).filter(|tokens| *tokens > 0);
+        }
+        let max_model_len = state.stated.context_tokens;
         let model = |name: &String, parent: Option<&String>| ServedModel {
             id: name.clone(),
             aliases: Vec::new(),
             parent: parent.cloned(),
             owned_by: String::new(),
-            max_model_len: None,
+            max_model_len,
             is_loaded: None,
         };
         let mut kind = Kind::Unknown;
@@ -44,22 +91,52 @@ impl Engine {
             models.push(model(&id.model, None));
             models.extend(info.adapters.iter().map(|adapter| model(adapter, Some(&id.model))));
         }
-        models.extend(other_names.iter().map(|name| model(name, None)));
-        let mut state = self.state.lock();
+        models.extend(heartbeat.iter().flat_map(|heartbeat| &heartbeat.other_names).map(|name| model(name, None)));
         state.kind = kind;
         state.models = Some((models, Instant::now()));
-        if !ranks.is_empty() {
-            state.stated_ranks = ranks;
-        }
     }
 
-    /// Records a request that got an internal error, or no response.
-    pub(crate) fn record_error(&self, caller: &Caller) {
+    /// Lets a request take the place of a canary, unless the node may send those. `tokens_ahead` gives the most tokens
+    /// of earlier prompts that the engine may compute first. Returns the number for [`Engine::end_awaited_request`].
+    pub(crate) fn await_request(
+        &self,
+        tokens: u32,
+        tokens_ahead: impl FnOnce() -> u32,
+        is_stream: bool,
+    ) -> Option<u64> {
         if self.may_be_contacted() {
-            self.health().record_failure(caller);
-        } else {
-            self.update(|state| state.health.record_unverified_failure(Instant::now()));
+            return None;
         }
+        let is_first = self.health().stall.awaits_nothing();
+        let tokens = if is_first { tokens.saturating_add(tokens_ahead()) } else { tokens };
+        let mut number = None;
+        self.update(|state| {
+            let prefill = state.health.longest_prefill(tokens, state.kind.profile().often_runs_on_cpus);
+            number = state.health.stall.begin(prefill, is_stream, Instant::now());
+        });
+        number
+    }
+
+    /// Records the end of such a request. `is_abandoned` is true if its gateway has stopped waiting for the engine.
+    pub(crate) fn end_awaited_request(&self, number: u64, is_abandoned: bool) {
+        self.health().stall.end(number, is_abandoned, Instant::now());
+    }
+
+    /// True if the engine is healthy, and no request suggests that it has stalled.
+    pub(crate) fn works(&self, now: Instant) -> bool {
+        let health = self.health();
+        health.condition() == Condition::Healthy && !health.stall.is_suspected(now)
+    }
+
+    pub(super) fn review_without_canaries(&self, now: Instant, has_working_peer: impl FnOnce() -> bool) {
+        let is_suspected = self.health().stall.is_suspected(now);
+        let has_working_peer = is_suspected.then(has_working_peer);
+        self.update(|state| {
+            state.health.expire_ejection(now);
+            if let Some(has_working_peer) = has_working_peer {
+                state.health.stall.review(has_working_peer, now);
+            }
+        });
     }
 }
 
@@ -70,14 +147,14 @@ mod tests {
     #[test]
     fn an_engine_serves_the_further_names_of_its_heartbeat() {
         let engine = Engine::uncontacted("a".into(), None);
-        engine.describe(&[], &["chat".into()], 0..0);
+        engine.describe(&[], Some(&Heartbeat { other_names: vec!["chat".into()], ..Heartbeat::default() }));
         assert_eq!(engine.model_names().unwrap(), ["chat"]);
     }
 
     #[test]
     fn a_request_counts_ranks_from_the_first_of_the_server() {
         let engine = Engine::uncontacted("a".into(), None);
-        engine.describe(&[], &[], 4..8);
+        engine.describe(&[], Some(&Heartbeat { first_rank: 4, ranks: 4, ..Heartbeat::default() }));
         engine.doubt_rank_numbers();
         assert_eq!(engine.rank_in_request(6), Some(2));
     }

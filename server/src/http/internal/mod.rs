@@ -218,7 +218,7 @@ async fn get_routed_request(
 ) -> Result<Response, ErrorResponse> {
     state.authorize(request.headers(), InternalPath::Overview).await?;
     check_method(&request, &[Method::GET])?;
-    let find = move || state.loaded.get()?.extension.as_ref()?.read_journal(Some(&id));
+    let find = move || state.loaded.get()?.extension.as_ref()?.read_journal(Some(&id)).ok();
     let Some(document) = tokio::task::spawn_blocking(find).await.map_err(internal_error)? else {
         let reason = "the request is not among the latest or the slowest; see the access log";
         return Err(ErrorResponse::new(StatusCode::NOT_FOUND, reason));

@@ -135,7 +135,6 @@ impl Cluster {
 
     fn node(&self, number: u8, pools: &DefinedPools, admission: &AdmissionConfig) -> Node {
         let config = RouterConfig {
-            is_on_demand: false,
             engines: EngineConfig {
                 default_tenant: index::TENANT.into(),
                 pools: pools.clone(),

@@ -79,7 +79,7 @@ class ReportResponse(_message.Message):
     def __init__(self, result: _Optional[_Union[ReportResponse.Result, str]] = ..., period: _Optional[int] = ..., entries: _Optional[int] = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
-    __slots__ = ("tenant_id", "model_id", "replica_id", "epoch", "stats", "report_delay_ms", "cache_incomplete", "needs_lookups", "stored_blocks", "unplaced_blocks", "ranks", "first_rank", "counters", "ignores_resume_points", "other_model_names")
+    __slots__ = ("tenant_id", "model_id", "replica_id", "epoch", "stats", "report_delay_ms", "cache_incomplete", "needs_lookups", "stored_blocks", "unplaced_blocks", "ranks", "first_rank", "counters", "ignores_resume_points", "other_model_names", "reading", "context_tokens")
     TENANT_ID_FIELD_NUMBER: _ClassVar[int]
     MODEL_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
@@ -95,6 +95,8 @@ class HeartbeatRequest(_message.Message):
     COUNTERS_FIELD_NUMBER: _ClassVar[int]
     IGNORES_RESUME_POINTS_FIELD_NUMBER: _ClassVar[int]
     OTHER_MODEL_NAMES_FIELD_NUMBER: _ClassVar[int]
+    READING_FIELD_NUMBER: _ClassVar[int]
+    CONTEXT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     tenant_id: str
     model_id: str
     replica_id: str
@@ -110,7 +112,77 @@ class HeartbeatRequest(_message.Message):
     counters: CacheCounters
     ignores_resume_points: bool
     other_model_names: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, tenant_id: _Optional[str] = ..., model_id: _Optional[str] = ..., replica_id: _Optional[str] = ..., epoch: _Optional[int] = ..., stats: _Optional[_Union[_inferencecache_pb2.ReplicaStats, _Mapping[str, object]]] = ..., report_delay_ms: _Optional[int] = ..., cache_incomplete: _Optional[bool] = ..., needs_lookups: _Optional[bool] = ..., stored_blocks: _Optional[int] = ..., unplaced_blocks: _Optional[int] = ..., ranks: _Optional[int] = ..., first_rank: _Optional[int] = ..., counters: _Optional[_Union[CacheCounters, _Mapping[str, object]]] = ..., ignores_resume_points: _Optional[bool] = ..., other_model_names: _Optional[_Iterable[str]] = ...) -> None: ...
+    reading: EngineReading
+    context_tokens: int
+    def __init__(self, tenant_id: _Optional[str] = ..., model_id: _Optional[str] = ..., replica_id: _Optional[str] = ..., epoch: _Optional[int] = ..., stats: _Optional[_Union[_inferencecache_pb2.ReplicaStats, _Mapping[str, object]]] = ..., report_delay_ms: _Optional[int] = ..., cache_incomplete: _Optional[bool] = ..., needs_lookups: _Optional[bool] = ..., stored_blocks: _Optional[int] = ..., unplaced_blocks: _Optional[int] = ..., ranks: _Optional[int] = ..., first_rank: _Optional[int] = ..., counters: _Optional[_Union[CacheCounters, _Mapping[str, object]]] = ..., ignores_resume_points: _Optional[bool] = ..., other_model_names: _Optional[_Iterable[str]] = ..., reading: _Optional[_Union[EngineReading, _Mapping[str, object]]] = ..., context_tokens: _Optional[int] = ...) -> None: ...
+
+class EngineReading(_message.Message):
+    __slots__ = ("number", "age_ms", "health", "uptime_ms", "ranks")
+    class Health(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        READY: _ClassVar[EngineReading.Health]
+        UNREACHABLE: _ClassVar[EngineReading.Health]
+        HANGING: _ClassVar[EngineReading.Health]
+        UNHEALTHY: _ClassVar[EngineReading.Health]
+        ASLEEP: _ClassVar[EngineReading.Health]
+        PAUSED: _ClassVar[EngineReading.Health]
+    READY: EngineReading.Health
+    UNREACHABLE: EngineReading.Health
+    HANGING: EngineReading.Health
+    UNHEALTHY: EngineReading.Health
+    ASLEEP: EngineReading.Health
+    PAUSED: EngineReading.Health
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    HEALTH_FIELD_NUMBER: _ClassVar[int]
+    UPTIME_MS_FIELD_NUMBER: _ClassVar[int]
+    RANKS_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    age_ms: int
+    health: EngineReading.Health
+    uptime_ms: int
+    ranks: _containers.RepeatedCompositeFieldContainer[RankReading]
+    def __init__(self, number: _Optional[int] = ..., age_ms: _Optional[int] = ..., health: _Optional[_Union[EngineReading.Health, str]] = ..., uptime_ms: _Optional[int] = ..., ranks: _Optional[_Iterable[_Union[RankReading, _Mapping[str, object]]]] = ...) -> None: ...
+
+class RankReading(_message.Message):
+    __slots__ = ("rank", "running_requests", "waiting_requests", "blocked_requests", "waits_for_decoders", "kv_usage", "kv_capacity_tokens", "max_running_requests", "max_running_adapters", "hit_rate", "queried_tokens", "hit_tokens", "second_tier_hit_tokens", "computed_tokens", "generated_tokens", "steps", "work_counter", "work_marker")
+    RANK_FIELD_NUMBER: _ClassVar[int]
+    RUNNING_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    WAITING_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    BLOCKED_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    WAITS_FOR_DECODERS_FIELD_NUMBER: _ClassVar[int]
+    KV_USAGE_FIELD_NUMBER: _ClassVar[int]
+    KV_CAPACITY_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    MAX_RUNNING_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    MAX_RUNNING_ADAPTERS_FIELD_NUMBER: _ClassVar[int]
+    HIT_RATE_FIELD_NUMBER: _ClassVar[int]
+    QUERIED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    HIT_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    SECOND_TIER_HIT_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    COMPUTED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    GENERATED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    STEPS_FIELD_NUMBER: _ClassVar[int]
+    WORK_COUNTER_FIELD_NUMBER: _ClassVar[int]
+    WORK_MARKER_FIELD_NUMBER: _ClassVar[int]
+    rank: int
+    running_requests: int
+    waiting_requests: int
+    blocked_requests: int
+    waits_for_decoders: bool
+    kv_usage: float
+    kv_capacity_tokens: int
+    max_running_requests: int
+    max_running_adapters: int
+    hit_rate: float
+    queried_tokens: int
+    hit_tokens: int
+    second_tier_hit_tokens: int
+    computed_tokens: int
+    generated_tokens: int
+    steps: int
+    work_counter: int
+    work_marker: int
+    def __init__(self, rank: _Optional[int] = ..., running_requests: _Optional[int] = ..., waiting_requests: _Optional[int] = ..., blocked_requests: _Optional[int] = ..., waits_for_decoders: _Optional[bool] = ..., kv_usage: _Optional[float] = ..., kv_capacity_tokens: _Optional[int] = ..., max_running_requests: _Optional[int] = ..., max_running_adapters: _Optional[int] = ..., hit_rate: _Optional[float] = ..., queried_tokens: _Optional[int] = ..., hit_tokens: _Optional[int] = ..., second_tier_hit_tokens: _Optional[int] = ..., computed_tokens: _Optional[int] = ..., generated_tokens: _Optional[int] = ..., steps: _Optional[int] = ..., work_counter: _Optional[int] = ..., work_marker: _Optional[int] = ...) -> None: ...
 
 class CacheCounters(_message.Message):
     __slots__ = ("queried_tokens", "found_tokens", "unreported_tokens", "age_ms", "producer_age_ms")

@@ -6,6 +6,10 @@ use axum::body::Body;
 use axum::http::StatusCode;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use prefixd_harness::in_process::with_token;
+use prefixd_proto::gateway::gateway_client::GatewayClient;
+use prefixd_proto::gateway::progress::Event;
+use prefixd_proto::gateway::{ChooseRequest, ChooseResponse, Progress, ReportProgressRequest};
 use prefixd_routing_protocols::ext_proc::body_mutation::Mutation;
 use prefixd_routing_protocols::ext_proc::processing_response::Response as Answer;
 use prefixd_test_support::certs::TestFiles;
@@ -118,6 +122,54 @@ async fn tenants_that_share_engines_have_different_salts() {
     let refused = site.send("POST", "/api/chat", &[("x-api-key", "a")], r#"{"model": "m"}"#).await.unwrap();
     assert_eq!(refused.status(), StatusCode::FORBIDDEN);
     assert!(String::from_utf8_lossy(&bytes(refused.into_body()).await).contains("cache=shared"));
+}
+
+/// Calls Choose for a chat of the default tenant, with the token `gateway`.
+async fn choose(site: &Site, chat: &Value, allowed_engines: Vec<String>) -> (u64, ChooseResponse) {
+    let request_id = rand::random::<u64>() | 1;
+    let request = ChooseRequest {
+        tenant_id: "default".into(),
+        request_id,
+        path: CHAT.into(),
+        body: chat.to_string().into(),
+        allowed_engines,
+        ..Default::default()
+    };
+    let response = GatewayClient::new(site.server.channel().await).choose(with_token(request, "gateway")).await;
+    (request_id, response.unwrap().into_inner())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gateway_learns_nothing_of_the_prompts_of_other_tenants() {
+    let mut site = Site::with_tokens(&["m"], "a team-a\nb team-b\ngateway lookup:default", &[]).await;
+    let chat = json!({"model": "m", "messages": [{"role": "user", "content": "word ".repeat(1_000)}]});
+    let salted = at_engine(&mut site, CHAT, &[("x-api-key", "a")], chat.to_string(), true).await;
+    assert_eq!(choose(&site, &salted, Vec::new()).await.1.cached_tokens, 0);
+
+    let mut other_site = Site::with_tokens(&["m"], "other team-a\nb team-b", &[]).await;
+    assert_ne!(salt_at_engine(&mut other_site, "", "other").await, salted["cache_salt"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_failures_that_a_gateway_reports_take_no_engine_from_other_tenants() {
+    let mut site = Site::with_tokens(&["m", "m"], "a team-a\nb team-b\ngateway lookup:default", &[]).await;
+    let chat = |words| {
+        let content = format!("{} ", rand::random::<u64>()).repeat(words);
+        json!({"model": "m", "messages": [{"role": "user", "content": content}]})
+    };
+    let accused = site.engines[0].to_string();
+    for _ in 0..20 {
+        let (request_id, _) = choose(&site, &chat(1_000), vec![accused.clone()]).await;
+        let progress = vec![Progress { request_id, event: Event::Failed.into(), status: 503, ..Default::default() }];
+        let report = with_token(ReportProgressRequest { tenant_id: "default".into(), progress }, "gateway");
+        GatewayClient::new(site.server.channel().await).report_progress(report).await.unwrap();
+    }
+    let mut share = 0;
+    for _ in 0..20 {
+        let call = site.send("POST", CHAT, &[("x-api-key", "a")], chat(10).to_string());
+        share += usize::from(site.answer_all(call, StatusCode::OK).await.headers()["x-prefixd-engine"] == accused);
+    }
+    assert!(share >= 5, "the engine got {share} of 20 chats");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,0 +1,130 @@
+//! Engines that have shut down, and addresses that other engines take over.
+
+use super::*;
+
+const ADDRESS: &str = "http://b.invalid:8000";
+
+impl Site {
+    fn leave(&mut self, replica: &str) {
+        self.report_state(replica, true);
+    }
+
+    fn report_state(&mut self, replica: &str, leaving: bool) {
+        let epoch = self.index.view().engine(&replica_id("t", replica)).unwrap().engine.epoch;
+        let sequence = self.index.applied_index();
+        self.report(ReportRequest { epoch, sequence, leaving, ..report(replica, &[]) });
+    }
+
+    /// The engines that a gateway gets for its fallback.
+    fn listed(&self) -> String {
+        Vec::from_iter(self.router.engines_of_model("t", None, "m").iter().map(|one| &*one.id)).join(" ")
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_engine_that_has_shut_down_is_chosen_only_by_name_until_it_reports_again() {
+    let mut site = Site::with_engines(&["a", "b"]);
+    site.leave("b");
+    for _ in 0..3 {
+        assert_eq!((site.chosen().await, site.listed()), ("a".into(), "a".into()));
+        assert_eq!(site.chosen_in("t", &["a"], &[]).await, "no_healthy_engine");
+        assert_eq!(site.chosen_in("t", &[], &["b"]).await, "b");
+        sleep(40 * SECOND).await;
+    }
+    site.report_state("b", false);
+    assert_eq!(site.chosen().await, "a b");
+
+    site.leave("b");
+    site.chosen().await;
+    site.apply(Command::ClearReplicas(vec![replica_id("t", "b")]));
+    assert_eq!(site.chosen().await, "a", "after its registration has expired");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restart_of_all_sidecars_keeps_their_engines_and_revives_no_other() {
+    let mut site = Site::with_engines(&["a", "b", "removed"]);
+    site.leave("removed");
+    sleep(20 * SECOND).await;
+    site.leave("a");
+    sleep(2 * SECOND).await;
+    site.leave("b");
+    for _ in 0..2 {
+        assert_eq!((site.chosen().await, site.listed()), ("a b".into(), "a b".into()));
+        sleep(60 * SECOND).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stored_response_is_continued_while_the_sidecar_of_its_engine_restarts() {
+    let mut site = Site::with_engines(&["a", "b"]);
+    let mut route = site.route_in("t", &json!({"model": "m", "input": "hi"}), &[], &["b"]).await.unwrap();
+    site.router.ticket(&mut route, None, Observer::Gateway).stored_response("resp_1");
+    site.leave("b");
+    let route = site.route(&json!({"model": "m", "input": "more", "previous_response_id": "resp_1"})).await;
+    assert_eq!(&*route.replica.id, "b");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_registration_without_heartbeats_ends_when_another_tenant_takes_its_address() {
+    for end in ["announced", "killed", "expired"] {
+        let mut site = Site::new(false);
+        let sidecar = site.start_sidecar("b");
+        assert_eq!(site.chosen().await, "b");
+        drop(sidecar);
+        if end != "killed" {
+            site.leave("b");
+        }
+        if end == "expired" {
+            site.chosen().await;
+            site.apply(Command::ClearReplicas(vec![replica_id("t", "b")]));
+        }
+        sleep(4 * SECOND).await;
+        assert_eq!(site.chosen().await, "b", "{end}");
+
+        site.register("other", "heir", "http://B.invalid:8000/");
+        // With this reason, clients forget the engines that they know.
+        assert_eq!(site.chosen().await, "unknown_model", "{end}");
+        assert_eq!(site.chosen_in("t", &[], &["b"]).await, "unknown_model", "{end}");
+        assert_eq!(site.chosen_in("other", &[], &[]).await, "heir");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_address_that_changes_hands_repeatedly_belongs_to_its_latest_tenant() {
+    let mut site = Site::new(false);
+    for _ in 0..3 {
+        let sidecar = site.start_sidecar("b");
+        sleep(3 * SECOND).await;
+        assert_eq!(site.chosen().await, "b");
+        drop(sidecar);
+        site.leave("b");
+        site.register("other", "b", ADDRESS);
+        assert_eq!(site.chosen().await, "unknown_model");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_tenants_share_a_running_engine_also_while_a_sidecar_restarts() {
+    let mut site = Site::new(false);
+    let sidecar = site.start_sidecar("b");
+    site.chosen().await;
+    site.register("other", "b", ADDRESS);
+    sleep(3 * SECOND).await;
+    assert_eq!((site.chosen().await, site.chosen_in("other", &[], &[]).await), ("b".into(), "b".into()));
+    drop(sidecar);
+    site.leave("b");
+    sleep(5 * SECOND).await;
+    assert_eq!(site.chosen().await, "b");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_engine_without_an_address_is_gone_like_any_other_and_replaces_none_that_has_one() {
+    let mut site = Site::with_engines(&["a"]);
+    for replica in ["staying", "leaving"] {
+        site.register("t", replica, "");
+    }
+    site.leave("a");
+    site.leave("leaving");
+    sleep(40 * SECOND).await;
+    assert_eq!(site.chosen().await, "a staying");
+}

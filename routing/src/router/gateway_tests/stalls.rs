@@ -1,0 +1,144 @@
+//! Engines that leave their requests unanswered, on a node that sends no canaries.
+
+use super::*;
+use crate::router::ticket::Ticket;
+use futures::StreamExt;
+use prefixd_net::links::SharedState;
+
+impl Site {
+    /// Engines `a` and `b` with sidecars, whose gateways report first tokens.
+    async fn with_sidecars() -> (Self, [Sidecar; 2]) {
+        let mut site = Self::new(false);
+        let sidecars = ["a", "b"].map(|replica| site.start_sidecar(replica));
+        site.send("a", 100, true).await.first_token();
+        (site, sidecars)
+    }
+
+    async fn send(&self, replica: &str, tokens: u32, is_stream: bool) -> Ticket {
+        let first = self.started.elapsed().as_millis() as u32;
+        let body = json!({"model": "m", "prompt": Vec::from_iter(first..first + tokens), "stream": is_stream});
+        let mut route = self.route_in("t", &body, &[], &[replica]).await.unwrap();
+        self.router.ticket(&mut route, None, Observer::Gateway)
+    }
+
+    /// The engines that are avoided after some seconds.
+    async fn stalled_after(&self, seconds: u32) -> String {
+        sleep(seconds * SECOND + SECOND / 2).await;
+        let stalled = self.router.conditions().into_iter().filter(|(.., condition)| condition.problem().is_some());
+        Vec::from_iter(stalled.map(|(_, id, _)| id[..1].to_owned())).join(" ")
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_engine_that_leaves_streams_unanswered_gets_one_trial_at_a_time() {
+    for has_sidecars in [true, false] {
+        let (site, sidecars) = Site::with_sidecars().await;
+        let _sidecars = has_sidecars.then_some(sidecars);
+        let _first = site.send("b", 100, true).await;
+        assert_eq!(site.stalled_after(30).await, "", "one request is too little evidence");
+        let _second = site.send("b", 100, true).await;
+        assert_eq!(site.stalled_after(3).await, "b");
+        assert_eq!(site.chosen().await, "a");
+
+        let mut trials = Vec::new();
+        for pause in [10, 20, 30] {
+            assert_eq!(site.stalled_after(pause - 3).await, "b");
+            assert_eq!(site.stalled_after(3).await, "");
+            trials.push(site.send("b", 100, true).await);
+            assert_eq!(site.stalled_after(0).await, "b");
+        }
+        trials[2].first_token();
+        assert_eq!(site.stalled_after(0).await, "");
+        let _next = site.send("b", 100, true).await;
+        assert_eq!(site.stalled_after(0).await, "");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_that_their_gateways_give_up_show_a_stall() {
+    for (is_stream, seconds, count, expected) in [
+        (true, 5, 1, "b"),
+        (false, 5, 1, ""),
+        (false, 5, 2, "b"),
+        (true, 1, 1, ""),
+        (true, 0, 9, ""),
+        (true, 1, 3, "b"),
+    ] {
+        let (site, _) = Site::with_sidecars().await;
+        for _ in 0..count {
+            let mut ticket = site.send("b", 100, is_stream).await;
+            sleep(seconds * SECOND).await;
+            ticket.abandon();
+        }
+        assert_eq!(site.stalled_after(3).await, expected, "{count} times {seconds} s, stream: {is_stream}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_prefills_and_long_answers_are_no_stall() {
+    let (site, _) = Site::with_sidecars().await;
+    let _tickets = [site.send("b", 100, false).await, site.send("b", 100, false).await];
+    assert_eq!(site.stalled_after(900).await, "");
+
+    let (site, _) = Site::with_sidecars().await;
+    let _tickets =
+        [site.send("b", 30_000, true).await, site.send("b", 100, true).await, site.send("b", 100, true).await];
+    assert_eq!(site.stalled_after(30).await, "");
+    assert_eq!(site.stalled_after(4).await, "b");
+}
+
+#[tokio::test(start_paused = true)]
+async fn counters_that_stand_still_outrank_the_reports_of_gateways() {
+    let (site, [_a, b]) = Site::with_sidecars().await;
+    let generate = |tokens| b.change(|reading| reading.ranks[0].work_counter = Some(tokens));
+    b.change(|reading| reading.ranks[0].running_requests = Some(2));
+    let _tickets = [site.send("b", 100, false).await, site.send("b", 100, false).await];
+    for tokens in 1..20 {
+        generate(tokens);
+        assert_eq!(site.stalled_after(1).await, "");
+    }
+
+    sleep(2 * SECOND).await;
+    let mut tickets = [site.send("b", 100, false).await, site.send("b", 100, true).await];
+    tickets[1].first_token();
+    assert_eq!(site.stalled_after(3).await, "b");
+    assert_eq!(site.stalled_after(100).await, "b", "it needs no trial");
+    generate(20);
+    assert_eq!(site.stalled_after(1).await, "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_engine_is_avoided_while_all_are_silent() {
+    let (site, _) = Site::with_sidecars().await;
+    let mut tickets = Vec::new();
+    for replica in ["a", "b", "a", "b"] {
+        tickets.push(site.send(replica, 100, true).await);
+    }
+    assert_eq!(site.stalled_after(20).await, "");
+    tickets[0].first_token();
+    assert_eq!(site.stalled_after(0).await, "b");
+}
+
+#[tokio::test(start_paused = true)]
+async fn streams_prove_nothing_if_no_gateway_reports_first_tokens() {
+    let site = Site::with_engines(&["a", "b"]);
+    let _tickets = [site.send("b", 100, true).await, site.send("b", 100, true).await];
+    assert_eq!(site.stalled_after(60).await, "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_other_nodes_learn_of_a_stall_and_of_its_end() {
+    let (site, _) = Site::with_sidecars().await;
+    let (peer, _) = Site::with_sidecars().await;
+    let (mut subscription, _requests) = peer.router.live().subscribe(1, 2);
+    let mut frames = site.router.live().serve(futures::stream::pending().boxed());
+    tokio::spawn(async move {
+        while let Some(frame) = frames.next().await {
+            subscription.receive(frame).unwrap();
+        }
+    });
+    let mut tickets = [site.send("b", 100, true).await, site.send("b", 100, true).await];
+    assert_eq!(peer.stalled_after(4).await, "b");
+    tickets[0].first_token();
+    assert_eq!(peer.stalled_after(0).await, "");
+}

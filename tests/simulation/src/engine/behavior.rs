@@ -25,6 +25,8 @@ pub struct Behavior {
     pub adapters: Vec<String>,
     /// A word that crashes the engine when it computes a prompt with it.
     pub fatal_word: Option<String>,
+    /// A word for which a request gets 500, as after an exception in a chat template.
+    pub failing_word: Option<String>,
     /// How the engine exchanges blocks with other engines.
     pub connector: Option<Connector>,
     /// Port of the connector's side channel; 0 stands for any free port.
@@ -55,6 +57,7 @@ impl Default for Behavior {
             context_tokens: None,
             adapters: Vec::new(),
             fatal_word: None,
+            failing_word: None,
             connector: None,
             side_channel_port: 0,
         }

@@ -22,7 +22,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// All that a client learns about a failed transfer.
+/// All that a client learns about a failed transfer or an exception.
 const INTERNAL_ERROR: &str = "Internal server error";
 /// Time that `/metrics` takes with [`Fault::LateMetrics`].
 const METRICS_DELAY: Duration = Duration::from_millis(2_500);
@@ -142,7 +142,7 @@ async fn generate(engine: Arc<Engine>, api: Api, headers: HeaderMap, request: Va
     }
     let keeps_blocks = transfer.keeps_blocks;
 
-    if let Some(Refusal { status, message }) = refusal(&engine, &task.model, prompt_tokens, task.answer_tokens) {
+    if let Some(Refusal { status, message }) = refusal(&engine, &request, &task) {
         if task.answer_tokens > 1 {
             engine.control.count().refused += 1;
         }
@@ -154,7 +154,7 @@ async fn generate(engine: Arc<Engine>, api: Api, headers: HeaderMap, request: Va
 
     let priority = headers.get("x-vllm-priority").and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0);
     let mut accepted = AcceptedRequest::new(Arc::clone(&engine), api, task, transfer, priority);
-    if engine.behavior.fatal_word.as_ref().is_some_and(|word| request.to_string().contains(word)) {
+    if has_word(&request, engine.behavior.fatal_word.as_deref()) {
         engine.fatal_requests.lock().insert(accepted.generation.number);
     }
     if is_stream {
@@ -172,6 +172,10 @@ async fn generate(engine: Arc<Engine>, api: Api, headers: HeaderMap, request: Va
     (header, Json(body)).into_response()
 }
 
+fn has_word(request: &Value, word: Option<&str>) -> bool {
+    word.is_some_and(|word| request.to_string().contains(word))
+}
+
 /// The reason why a request gets no answer.
 struct Refusal {
     status: StatusCode,
@@ -179,7 +183,8 @@ struct Refusal {
 }
 
 /// Returns the reason to refuse a request, if there is one.
-fn refusal(engine: &Engine, model: &str, prompt_tokens: usize, answer_tokens: usize) -> Option<Refusal> {
+fn refusal(engine: &Engine, request: &Value, task: &Task) -> Option<Refusal> {
+    let (model, prompt_tokens, answer_tokens) = (task.model.as_str(), task.prompt.len(), task.answer_tokens);
     match engine.control.fault() {
         Some(Fault::Status(status)) => return Some(Refusal { status, message: "The request was refused.".to_owned() }),
         Some(Fault::ErrorEvent) => {
@@ -187,6 +192,9 @@ fn refusal(engine: &Engine, model: &str, prompt_tokens: usize, answer_tokens: us
             return Some(Refusal { status: StatusCode::SERVICE_UNAVAILABLE, message });
         }
         _ => {}
+    }
+    if has_word(request, engine.behavior.failing_word.as_deref()) {
+        return Some(Refusal { status: StatusCode::INTERNAL_SERVER_ERROR, message: INTERNAL_ERROR.to_owned() });
     }
     if model != engine.base.config.model && !loaded_adapters(engine).iter().any(|adapter| adapter == model) {
         let message = format!("The model `{model}` does not exist.");

@@ -10,33 +10,50 @@ use prefixd_test_support::ports::reserve_addr;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::sync::oneshot;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 
 /// An engine. Outside a simulation it has a thread of its own, and stops when the value is dropped.
 pub struct Engine {
     pub addr: SocketAddr,
     pub control: Arc<Control>,
-    _stop: Option<DropGuard>,
+    stop: CancellationToken,
+}
+
+impl Engine {
+    /// Lets an engine outside a simulation close its ports and all its connections, without waiting for that.
+    pub fn stop(&self) {
+        self.stop.cancel();
+    }
+}
+
+impl Drop for Engine {
+    fn drop(&mut self) {
+        self.stop();
+    }
 }
 
 /// Starts engines, and waits until they listen.
 pub async fn start(plans: &[EnginePlan]) -> Vec<Engine> {
     let mut fleet = Vec::new();
     for plan in plans {
-        let addr = reserve_addr();
-        let control = Arc::<Control>::default();
-        let stop = CancellationToken::new();
-        let (listens, listening) = oneshot::channel();
-        let mut plan = plan.clone();
-        if plan.behavior.connector.is_some() {
-            plan.behavior.side_channel_port = reserve_addr().port();
-        }
-        let thread = EngineThread { plan, addr, control: Arc::clone(&control), stop: stop.clone() };
-        std::thread::spawn(move || thread.run(listens));
-        listening.await.unwrap();
-        fleet.push(Engine { addr, control, _stop: Some(stop.drop_guard()) });
+        fleet.push(start_at(reserve_addr(), MODEL, plan.clone()).await);
     }
     fleet
+}
+
+/// Starts one engine, and waits until it listens.
+pub async fn start_at(addr: SocketAddr, model: &str, mut plan: EnginePlan) -> Engine {
+    let control = Arc::<Control>::default();
+    let stop = CancellationToken::new();
+    let (listens, listening) = oneshot::channel();
+    if plan.behavior.connector.is_some() {
+        plan.behavior.side_channel_port = reserve_addr().port();
+    }
+    let config = config(&plan, addr, model);
+    let thread = EngineThread { config, behavior: plan.behavior, control: Arc::clone(&control), stop: stop.clone() };
+    std::thread::spawn(move || thread.run(listens));
+    listening.await.unwrap();
+    Engine { addr, control, stop }
 }
 
 /// Starts engines within a simulation. Each fleet needs a `subnet` of its own.
@@ -45,7 +62,8 @@ pub fn simulate(plans: &[EnginePlan], cluster: &Cluster, subnet: u8) -> Vec<Engi
     for (plan, host) in plans.iter().zip(0..) {
         let addr = SocketAddr::from(([10, subnet, 0, host], 8000));
         let behavior = Behavior { side_channel_port: 5600, ..plan.behavior.clone() };
-        fleet.push(Engine { addr, control: cluster.start_engine(config(plan, addr), behavior), _stop: None });
+        let control = cluster.start_engine(config(plan, addr, MODEL), behavior);
+        fleet.push(Engine { addr, control, stop: CancellationToken::new() });
     }
     fleet
 }
@@ -57,14 +75,14 @@ pub fn engines_flag(fleet: &[Engine], setup: Setup) -> String {
     entries.join(",")
 }
 
-fn config(plan: &EnginePlan, addr: SocketAddr) -> Config {
-    Config { addr, model: MODEL.to_owned(), profile: plan.profile }
+fn config(plan: &EnginePlan, addr: SocketAddr, model: &str) -> Config {
+    Config { addr, model: model.to_owned(), profile: plan.profile }
 }
 
 /// What the thread of an engine needs for each start.
 struct EngineThread {
-    plan: EnginePlan,
-    addr: SocketAddr,
+    config: Config,
+    behavior: Behavior,
     control: Arc<Control>,
     stop: CancellationToken,
 }
@@ -72,12 +90,11 @@ struct EngineThread {
 impl EngineThread {
     /// Runs the engine until it is stopped. `listens` is notified of the first start.
     fn run(self, listens: oneshot::Sender<()>) {
-        let config = config(&self.plan, self.addr);
         let mut listens = Some(listens);
         while !self.stop.is_cancelled() {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
-                let server = engine::bind(&config, self.plan.behavior.clone(), Arc::clone(&self.control));
+                let server = engine::bind(&self.config, self.behavior.clone(), Arc::clone(&self.control));
                 let server = server.await.unwrap();
                 if let Some(listens) = listens.take() {
                     listens.send(()).unwrap();

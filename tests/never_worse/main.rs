@@ -1,10 +1,12 @@
-//! The proxy is never worse than round-robin, whatever the engines do.
+//! The proxy and `Choose` are never worse than round-robin, whatever the engines do.
 //!
 //! Each `round` has two equal fleets of simulated engines, which get the same requests and faults at the same time. New
 //! nodes are in front of one fleet, and the clients call the engines of the other in turn. `plan` has the behaviors that
 //! rounds are drawn from, and `setup` has their roles and connectors. Most rounds are `simulated` in virtual time, and a
-//! few run on `sockets`. `scenarios` uses the same parts for fixed sequences.
+//! few run on `sockets`. `scenarios` uses the same parts for fixed sequences, and `choose` for rounds with
+//! gateways and sidecars.
 
+mod choose;
 mod fleet;
 mod frozen_prefill;
 mod outcome;

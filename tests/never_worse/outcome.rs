@@ -21,7 +21,7 @@ pub type Call = JoinHandle<Result<(), String>>;
 /// What the clients and the engines of one fleet saw.
 pub struct Outcome {
     /// What each failed request got instead of an answer.
-    failures: Vec<String>,
+    pub failures: Vec<String>,
     /// The counters of each engine.
     engines: Vec<Counters>,
     /// True if a request needed the exception for a [`FrozenPrefill`].
@@ -118,34 +118,34 @@ async fn result_by(deadline: Instant, call: &mut Call) -> Result<(), String> {
     }
 }
 
-/// Returns a description of each way in which the outcome with prefixd is worse than that of round-robin.
+/// Returns a description of each way in which the outcome with the proxy is worse than that of round-robin.
 pub fn compare(plan: &Plan, with: &Outcome, without: &Outcome) -> Vec<String> {
-    let mut problems = Vec::new();
     let allowed_failures = if plan.has_only_retried_refusals() { 0 } else { without.failures.len() };
+    let mut problems = compare_service(plan, with, without, allowed_failures);
+    if !plan.has_leaving_clients() {
+        // The proxy also retries the requests that are queued behind a hung transfer. They must lose no work.
+        if !plan.has_fault(Fault::SilentSideChannel) {
+            problems.extend(compare_total("cancelled requests", with, without, |engine| engine.cancelled));
+        }
+        problems.extend(compare_total("tokens of cancelled work", with, without, |engine| engine.cancelled_tokens));
+    }
+    let crashes = with.total(|engine| engine.crashes);
+    if crashes > MAX_CRASHES {
+        problems.push(format!("one request crashed {crashes} engines"));
+    }
+    problems
+}
+
+/// The rules that hold for the proxy and for `Choose`: failures, refusals and the spread of the load.
+pub fn compare_service(plan: &Plan, with: &Outcome, without: &Outcome, allowed_failures: usize) -> Vec<String> {
+    let mut problems = Vec::new();
     if with.failures.len() > allowed_failures {
         let examples: Vec<&String> = with.failures.iter().take(5).collect();
         problems.push(format!("{} failures instead of {allowed_failures}: {examples:?}", with.failures.len()));
     }
 
-    let mut compare_total = |name: &str, counter: fn(&Counters) -> usize| {
-        if with.total(counter) > without.total(counter) {
-            problems.push(format!("{} {name} instead of {}", with.total(counter), without.total(counter)));
-        }
-    };
     // Retries hide from the clients that a failing engine attracts requests.
-    compare_total("refusals by engines", |engine| engine.refused);
-    if !plan.has_leaving_clients() {
-        // The proxy also retries the requests that are queued behind a hung transfer. They must lose no work.
-        if !plan.has_fault(Fault::SilentSideChannel) {
-            compare_total("cancelled requests", |engine| engine.cancelled);
-        }
-        compare_total("tokens of cancelled work", |engine| engine.cancelled_tokens);
-    }
-
-    let crashes = with.total(|engine| engine.crashes);
-    if crashes > MAX_CRASHES {
-        problems.push(format!("one request crashed {crashes} engines"));
-    }
+    problems.extend(compare_total("refusals by engines", with, without, |engine| engine.refused));
 
     // Round-robin also loads impaired engines. A router may leave their share to the others.
     let even_share = 1.0 / ENGINES.saturating_sub(plan.impaired_engines).max(1) as f64;
@@ -158,6 +158,11 @@ pub fn compare(plan: &Plan, with: &Outcome, without: &Outcome) -> Vec<String> {
         ));
     }
     problems
+}
+
+fn compare_total(name: &str, with: &Outcome, without: &Outcome, counter: fn(&Counters) -> usize) -> Option<String> {
+    let (total, limit) = (with.total(counter), without.total(counter));
+    (total > limit).then(|| format!("{total} {name} instead of {limit}"))
 }
 
 /// Returns a description if a round with a connector had no transfers, or has left blocks on a prefill engine.

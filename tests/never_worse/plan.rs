@@ -6,7 +6,7 @@ use super::requests::{Clients, Request};
 use super::setup::{DRAIN_REQUEST, ENGINES, SOURCE, Setup};
 use axum::http::StatusCode;
 use prefixd_simulator::model::Profile;
-use prefixd_test_simulation::engine::{Behavior, Fault, random_text};
+use prefixd_test_simulation::engine::{Behavior, Connector, Fault, random_text};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
@@ -19,29 +19,40 @@ pub const REQUEST_INTERVAL: Duration = Duration::from_millis(160);
 const EARLY_REQUESTS: usize = 24;
 /// Tokens in a second of an ordinary engine.
 pub const PREFILL_RATE: u32 = 2_000;
-const DECODE_RATE: u32 = 25;
+pub const DECODE_RATE: u32 = 25;
 const CACHE_TOKENS: u64 = 100_000;
 const FEW_SLOTS: usize = 2;
 const ADAPTER: &str = "adapter";
 const FATAL_WORD: &str = "fatal";
 
 /// Something that real engines or their clients do.
-struct NamedBehavior {
+pub struct NamedBehavior {
     /// The name in the output.
     name: &'static str,
     /// Changes a plan. A behavior of a single engine applies to the one with the given number.
     apply: fn(&mut Plan, usize),
     /// The setup that the behavior needs. Such a behavior applies to the engine [`SOURCE`].
     setup: Option<Setup>,
+    /// True if only the proxy promises to cope with the behavior.
+    needs_proxy: bool,
 }
 
 impl NamedBehavior {
     const fn new(name: &'static str, apply: fn(&mut Plan, usize)) -> Self {
-        Self { name, apply, setup: None }
+        Self { name, apply, setup: None, needs_proxy: false }
     }
 
     const fn only_with(self, setup: Setup) -> Self {
-        Self { setup: Some(setup), ..self }
+        Self { setup: Some(setup), ..self.only_with_proxy() }
+    }
+
+    const fn only_with_proxy(self) -> Self {
+        Self { needs_proxy: true, ..self }
+    }
+
+    /// Returns the behaviors that also apply to gateways which call `Choose`.
+    pub fn without_proxy() -> Vec<&'static Self> {
+        BEHAVIORS.iter().filter(|behavior| !behavior.needs_proxy).collect()
     }
 }
 
@@ -62,7 +73,7 @@ const BEHAVIORS: &[NamedBehavior] = &[
     NamedBehavior::new("status_5xx", server_error),
     NamedBehavior::new("status_4xx", client_error),
     NamedBehavior::new("adapter_unloaded", adapter_unloaded),
-    NamedBehavior::new("fatal_request", fatal_request),
+    NamedBehavior::new("fatal_request", fatal_request).only_with_proxy(),
     NamedBehavior::new("long_documents", long_documents),
     NamedBehavior::new("prefill_crash", prefill_crash).only_with(Setup::Roles),
     NamedBehavior::new("prefill_crash", prefill_crash).only_with(Setup::SglangRoles),
@@ -75,6 +86,14 @@ const BEHAVIORS: &[NamedBehavior] = &[
 pub struct EnginePlan {
     pub behavior: Behavior,
     pub profile: Profile,
+}
+
+impl EnginePlan {
+    /// Returns an ordinary engine.
+    pub fn new(connector: Option<Connector>) -> Self {
+        let behavior = Behavior { connector, ..Behavior::default() };
+        Self { behavior, profile: Profile::from_rates(CACHE_TOKENS, PREFILL_RATE, DECODE_RATE) }
+    }
 }
 
 /// A fault that begins or ends.
@@ -97,7 +116,7 @@ pub struct Plan {
     pub impaired_engines: usize,
     /// The engine that is drained before [`DRAIN_REQUEST`], with a deadline of a second.
     pub drained_engine: Option<usize>,
-    rng: StdRng,
+    pub rng: StdRng,
 }
 
 impl Plan {
@@ -112,37 +131,41 @@ impl Plan {
             behaviors.extend(others.choose(&mut rng));
         }
         let setup = first.setup.unwrap_or(*Setup::CHOICES.choose(&mut rng).unwrap());
-        let mut clients = Clients::new(rng.random(), setup.document_words());
-        let requests = (0..REQUESTS).map(|_| clients.next_request()).collect();
+        let mut plan = Self::without_behaviors(setup, REQUESTS, rng);
 
-        let with_events = *[0, ENGINES / 2, ENGINES].choose(&mut rng).unwrap();
-        let mut engines = Vec::new();
-        for number in 0..setup.engines() {
-            let has_events = number % ENGINES < with_events;
-            let behavior = Behavior { has_events, connector: setup.connector(number), ..Behavior::default() };
-            engines
-                .push(EnginePlan { behavior, profile: Profile::from_rates(CACHE_TOKENS, PREFILL_RATE, DECODE_RATE) });
+        let with_events = *[0, ENGINES / 2, ENGINES].choose(&mut plan.rng).unwrap();
+        for (number, engine) in plan.engines.iter_mut().enumerate() {
+            engine.behavior.has_events = number % ENGINES < with_events;
         }
+        plan.description = format!("{setup:?} events={with_events}");
 
         let mut targets: Vec<usize> = (0..setup.engines()).filter(|engine| *engine != SOURCE).collect();
-        targets.shuffle(&mut rng);
-        let description = format!("{setup:?} events={with_events}");
-        let mut plan = Self {
-            description,
+        targets.shuffle(&mut plan.rng);
+        for (behavior, engine) in behaviors.iter().zip(targets) {
+            plan.add(behavior, if behavior.setup.is_some() { SOURCE } else { engine });
+        }
+        plan
+    }
+
+    /// Draws this number of ordinary requests, for ordinary engines.
+    pub fn without_behaviors(setup: Setup, requests: usize, mut rng: StdRng) -> Self {
+        let mut clients = Clients::new(rng.random(), setup.document_words());
+        Self {
+            description: String::new(),
             setup,
-            engines,
+            engines: (0..setup.engines()).map(|number| EnginePlan::new(setup.connector(number))).collect(),
             changes: Vec::new(),
-            requests,
+            requests: (0..requests).map(|_| clients.next_request()).collect(),
             impaired_engines: 0,
             drained_engine: (setup == Setup::HostTiers).then_some(SOURCE),
             rng,
-        };
-        for (behavior, engine) in behaviors.iter().zip(targets) {
-            let engine = if behavior.setup.is_some() { SOURCE } else { engine };
-            plan.description += &format!(" {}@{engine}", behavior.name);
-            (behavior.apply)(&mut plan, engine);
         }
-        plan
+    }
+
+    /// Adds a behavior. If it is that of a single engine, it applies to the given one.
+    pub fn add(&mut self, behavior: &NamedBehavior, engine: usize) {
+        self.description += &format!(" {}@{engine}", behavior.name);
+        (behavior.apply)(self, engine);
     }
 
     /// Returns the engines for round-robin, which answer alone.
@@ -180,7 +203,7 @@ impl Plan {
     }
 
     /// Returns the number of a request near the start of the round.
-    fn early_request(&mut self) -> usize {
+    pub fn early_request(&mut self) -> usize {
         self.rng.random_range(..EARLY_REQUESTS)
     }
 

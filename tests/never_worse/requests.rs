@@ -1,7 +1,9 @@
 //! Conversations in all APIs, with and without streams, and whether a request was answered.
 
 use axum::body::Body;
+use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
+use futures::StreamExt;
 use prefixd_net::BaseUrl;
 use prefixd_net::http_stream::StreamingClient;
 use prefixd_test_simulation::engine::random_text;
@@ -44,6 +46,15 @@ impl Api {
         }
     }
 
+    /// Text that a stream first has in the event of its first token.
+    fn token_event(self) -> &'static str {
+        match self {
+            Self::Completions | Self::Chat => "\"choices\"",
+            Self::Responses => "event: response.output_text.delta",
+            Self::Messages => "event: content_block_delta",
+        }
+    }
+
     /// Text that only the last event of a complete stream has.
     fn end_of_stream(self) -> &'static str {
         match self {
@@ -68,6 +79,22 @@ pub struct Request {
     pub attempts: usize,
     /// Time after which the client closes its connection, which is no failure.
     pub leaves_after: Option<Duration>,
+}
+
+/// What a request got instead of an answer.
+pub struct Failure {
+    pub kind: FailureKind,
+    pub description: String,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum FailureKind {
+    /// The connection failed before the headers of a response.
+    NoResponse,
+    /// The response has this status of an error.
+    Status(StatusCode),
+    /// The response has the status 200, but no whole answer.
+    Incomplete,
 }
 
 /// Clients whose conversations begin with the same system prompt.
@@ -122,25 +149,48 @@ impl Request {
     /// # Panics
     /// The response reveals a side channel.
     pub async fn send(&self, server: &BaseUrl, id: &str) -> Result<(), String> {
-        let path = self.api.path();
+        self.send_and_watch(server, id, || ()).await.map_err(|failure| failure.description)
+    }
+
+    /// Like [`Request::send`], and calls `on_token` for each piece of a stream that comes after the prefill.
+    pub async fn send_and_watch(&self, server: &BaseUrl, id: &str, mut on_token: impl FnMut()) -> Result<(), Failure> {
+        let path = self.path();
+        let failure = |kind, text: String| Failure { kind, description: format!("{path}: {text}") };
         let request =
             axum::http::Request::post(path).header(CONTENT_TYPE, "application/json").header("x-request-id", id);
         let request = request.body(Body::from(self.body().to_string())).unwrap();
         // Each request has a connection of its own, because a server may close an idle one just as it is used again.
         let client = StreamingClient::default();
-        let response = client.send(server, request).await.map_err(|error| format!("{path}: {error}"))?;
+        let response = client.send(server, request).await;
+        let response = response.map_err(|error| failure(FailureKind::NoResponse, error.to_string()))?;
         let status = response.status();
+        let kind = if status.is_success() { FailureKind::Incomplete } else { FailureKind::Status(status) };
         let headers = format!("{:?}", response.headers());
-        let body = axum::body::to_bytes(response.into_body(), usize::MAX).await;
-        let body = body.map_err(|error| format!("{path}: {status}, and then {error}"))?;
-        let body = String::from_utf8_lossy(&body);
+        let mut pieces = response.into_body().into_data_stream();
+        let mut body = String::new();
+        while let Some(piece) = pieces.next().await {
+            let piece = piece.map_err(|error| failure(kind, format!("{status}, and then {error}")))?;
+            body += &String::from_utf8_lossy(&piece);
+            if self.is_stream && body.contains(self.api.token_event()) {
+                on_token();
+            }
+        }
         for field in SIDE_CHANNEL_FIELDS {
             assert!(!headers.contains(field) && !body.contains(field), "{path} reveals {field}: {headers} {body}");
         }
         if status.is_success() && self.is_answered_by(&body) {
             return Ok(());
         }
-        Err(format!("{path}: {status} {:.200}", body.replace('\n', " ")))
+        Err(failure(kind, format!("{status} {:.200}", body.replace('\n', " "))))
+    }
+
+    pub fn path(&self) -> &'static str {
+        self.api.path()
+    }
+
+    /// Returns about how many tokens the prompt has.
+    pub fn prompt_words(&self) -> usize {
+        SYSTEM_WORDS + self.turns.iter().map(|turn| turn.split_whitespace().count()).sum::<usize>()
     }
 
     fn is_answered_by(&self, body: &str) -> bool {
@@ -158,7 +208,7 @@ impl Request {
         body.contains(self.api.end_of_stream())
     }
 
-    fn body(&self) -> Value {
+    pub fn body(&self) -> Value {
         let mut messages = Vec::new();
         for turn in &self.turns {
             if !messages.is_empty() {

@@ -12,7 +12,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 /// Time after the last request of a round at which the clients give up. Only a stalled engine takes that long.
 pub const PATIENCE: Duration = Duration::from_secs(45);
 /// Time from a failure to the client's repetition of the request.
-const REPEAT_DELAY: Duration = Duration::from_secs(1);
+pub const REPEAT_DELAY: Duration = Duration::from_secs(1);
 
 /// Plays a round, and returns the outcomes with prefixd and with round-robin. `next_proxy` gets the number of each
 /// request, does what the operator does at that time, and returns the node for the request.
@@ -28,12 +28,7 @@ pub async fn play(
     pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for (at, request) in plan.requests.iter().enumerate() {
         pace.tick().await;
-        for change in &plan.changes {
-            if change.before_request == at {
-                routed_fleet[change.engine].control.set_fault(change.fault);
-                plain_fleet[change.engine].control.set_fault(change.fault);
-            }
-        }
+        apply_changes(plan, at, [routed_fleet, plain_fleet]);
         routed_calls.push(call(at, vec![next_proxy(at).await], request.clone()));
         let mut engines: Vec<BaseUrl> =
             plan.round_robin_engines(at).map(|engine| plain_fleet[engine].addr.into()).collect();
@@ -48,6 +43,15 @@ pub async fn play(
         Outcome::collect(routed_calls, routed_fleet, deadline, frozen.as_ref()),
         Outcome::collect(plain_calls, plain_fleet, deadline, None)
     )
+}
+
+/// Begins and ends the faults that are due before a request.
+pub fn apply_changes(plan: &Plan, request: usize, fleets: [&[Engine]; 2]) {
+    for change in plan.changes.iter().filter(|change| change.before_request == request) {
+        for fleet in fleets {
+            fleet[change.engine].control.set_fault(change.fault);
+        }
+    }
 }
 
 /// Sends a request to the first server, and each repetition to the next one. Their ids are `NUMBER.ATTEMPT`.

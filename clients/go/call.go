@@ -1,6 +1,7 @@
 package prefixd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"math"
@@ -26,6 +27,8 @@ const (
 // callPlan says how the attempts of a call are made.
 type callPlan struct {
 	kind callKind
+	// deadline replaces the timeout of the kind, unless it is zero.
+	deadline time.Time
 	// preferred is the node to try first if it is healthy. It may be nil.
 	preferred *node
 	// repeatsAreDryRuns is true if the nodes would otherwise count each attempt as a request.
@@ -82,7 +85,7 @@ func call[T any](ctx context.Context, c *Client, plan callPlan, attempt func(con
 	}
 	var group sync.WaitGroup
 	defer group.Wait()
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	ctx, cancel := context.WithDeadline(ctx, cmp.Or(plan.deadline, time.Now().Add(timeout)))
 	defer cancel()
 	started := time.Now()
 	deadline, _ := ctx.Deadline()

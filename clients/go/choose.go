@@ -7,6 +7,7 @@ import (
 	"math"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -16,12 +17,8 @@ import (
 	"prefixd.invalid/client/gatewaypb"
 )
 
-var (
-	// With these reasons, the nodes have ruled out all engines, so the client doesn't fall back.
-	finalReasons = []string{"none_allowed", "unknown_model", "unknown_pool"}
-	// These statuses are faults of the engine. Any other 5xx may be caused by the request.
-	unreachableStatuses = []int{0, 502, 503, 504}
-)
+// With these reasons, the nodes have ruled out all engines, so the client doesn't fall back.
+var finalReasons = []string{"none_allowed", "unknown_model", "unknown_pool"}
 
 // ChosenRequest is a request and its engine. It counts as load of that engine until it ends, so always defer
 // [ChosenRequest.Close]. Only Retry waits for a node: progress is sent in the background.
@@ -43,10 +40,10 @@ type ChosenRequest struct {
 	ResponseID string
 
 	client *Client
-	// request is a copy of the caller's request. Its excluded engines include those that have failed it.
-	request *gatewaypb.ChooseRequest
-	model   modelKey
-	isRetry bool
+	// request is a copy of the caller's request.
+	request  *gatewaypb.ChooseRequest
+	model    modelKey
+	failures *requestFailures
 	// While the request is open, it counts either on a node or in the fallback's chooser.
 	progress      *progressQueue
 	requestID     uint64
@@ -57,21 +54,25 @@ type ChosenRequest struct {
 // Choose chooses the engine for a request, by the engines' caches and by the requests of all gateways. The client sets
 // RequestId and KnownEnginesVersion in its own copy. The body and the token ids must not change until the request ends.
 //
-// If the nodes can't choose before the context ends, the client chooses among the last known engines of the model, or
-// else among AllowedEngines. If there are none either, or if the nodes rule out all engines, the result's Engine is nil.
+// Nil AllowedEngines allow all engines, and an empty list that isn't nil allows none.
+//
+// If the nodes can't choose in time, the client chooses among the last known engines of the model, or else among
+// AllowedEngines. If there are none either, or if the nodes rule out all engines, the result's Engine is nil.
 func (c *Client) Choose(ctx context.Context, request *gatewaypb.ChooseRequest) *ChosenRequest {
 	own := shallowCopy(request)
-	chosen := &ChosenRequest{client: c, request: own, model: newModelKey(own)}
+	failures := &requestFailures{shared: c.failures, tenant: own.TenantId}
+	chosen := &ChosenRequest{client: c, request: own, model: newModelKey(own), failures: failures}
 	chosen.choose(ctx)
 	return chosen
 }
 
 // FirstToken reports that the engine has sent the first token. Further calls do nothing.
 func (r *ChosenRequest) FirstToken() {
-	if r.hasFirstToken {
+	if r.hasFirstToken || !r.isOpen() {
 		return
 	}
 	r.hasFirstToken = true
+	r.failures.recordSuccess()
 	r.report(gatewaypb.Progress_FIRST_TOKEN, 0)
 	if r.inFlight != nil {
 		r.inFlight.FirstToken()
@@ -80,7 +81,9 @@ func (r *ChosenRequest) FirstToken() {
 
 // Complete reports that the engine has sent the whole response.
 func (r *ChosenRequest) Complete() {
-	r.end(gatewaypb.Progress_COMPLETED, 0)
+	if r.end(gatewaypb.Progress_COMPLETED, 0) {
+		r.failures.recordSuccess()
+	}
 }
 
 // Close reports the request as cancelled, unless it has ended already.
@@ -88,17 +91,13 @@ func (r *ChosenRequest) Close() {
 	r.end(gatewaypb.Progress_CANCELLED, 0)
 }
 
-// Fail reports that the engine has failed, with its HTTP status, or with 0 if it sent none. After 0 or a 5xx, all
-// requests of this client avoid the engine for 10 seconds. After a retry, the only 5xx with this effect are 502, 503
-// and 504, because the request itself may cause the others.
+// Fail reports that the engine has failed, with its HTTP status, or with 0 if it sent none. After 0 or a 5xx, other
+// requests of this client avoid the engine for 10 seconds. They avoid at most half of the engines, and none for a status
+// that a retry gets too.
 func (r *ChosenRequest) Fail(httpStatus int) {
-	if r.Engine == nil || !r.end(gatewaypb.Progress_FAILED, httpStatus) {
-		return
+	if r.Engine != nil && r.end(gatewaypb.Progress_FAILED, httpStatus) {
+		r.failures.record(r.Engine, httpStatus, time.Now())
 	}
-	if slices.Contains(unreachableStatuses, httpStatus) || (httpStatus >= 500 && !r.isRetry) {
-		r.client.fallback.recordEngineFailure(r.request.TenantId, r.Engine.ReplicaId, time.Now())
-	}
-	r.request.ExcludedEngines = append(r.request.ExcludedEngines, r.Engine.ReplicaId)
 }
 
 // Retry reports a failure like [ChosenRequest.Fail], and chooses an engine that hasn't failed this request. It returns
@@ -108,7 +107,7 @@ func (r *ChosenRequest) Retry(ctx context.Context, httpStatus int) bool {
 		r.Close()
 	}
 	r.Fail(httpStatus)
-	*r = ChosenRequest{client: r.client, request: r.request, model: r.model, isRetry: true}
+	*r = ChosenRequest{client: r.client, request: r.request, model: r.model, failures: r.failures}
 	if ctx.Err() != nil {
 		r.Reason = ctx.Err().Error()
 		return false
@@ -117,9 +116,13 @@ func (r *ChosenRequest) Retry(ctx context.Context, httpStatus int) bool {
 	return r.Engine != nil
 }
 
+func (r *ChosenRequest) isOpen() bool {
+	return r.progress != nil || r.inFlight != nil
+}
+
 // end ends the request. It returns false if the request wasn't open.
 func (r *ChosenRequest) end(event gatewaypb.Progress_Event, httpStatus int) bool {
-	wasOpen := r.progress != nil || r.inFlight != nil
+	wasOpen := r.isOpen()
 	r.report(event, httpStatus)
 	if r.inFlight != nil {
 		r.inFlight.Finish()
@@ -136,53 +139,48 @@ func (r *ChosenRequest) report(event gatewaypb.Progress_Event, httpStatus int) {
 	}
 }
 
+// choose asks the nodes for an engine, and otherwise chooses among the known engines. All calls share one deadline.
 func (r *ChosenRequest) choose(ctx context.Context) {
-	memory := r.client.fallback
-	failed := memory.failedEngines(r.request.TenantId, time.Now())
-	if memory.skipsNodes(time.Now(), r.client.config.ReadTimeout) && r.fallBack(failed, "no node answers") {
+	if allowed := r.request.AllowedEngines; allowed != nil && len(allowed) == 0 {
+		// The nodes would take the empty list for no limit.
+		r.Reason = "none_allowed"
 		return
 	}
-	err := r.askNodes(ctx, r.request, failed)
-	isAvoided := func(engine string) bool { return !slices.Contains(r.request.ExcludedEngines, engine) }
-	if err == nil && r.Engine == nil && slices.ContainsFunc(failed, isAvoided) {
-		err = r.askNodes(ctx, r.request, nil)
+	memory, deadline := r.client.fallback, r.client.lookupDeadline()
+	avoided := r.failures.avoided(memory.engines(r.model), r.request, time.Now())
+	request := shallowCopy(r.request)
+	request.ExcludedEngines = append(request.ExcludedEngines, r.failures.engines()...)
+	if memory.skipsNodes(time.Now(), r.client.config.LookupTimeout) && r.fallBack(request, avoided, "no node answers") {
+		return
+	}
+	isOutage, err := r.askNodes(ctx, request, avoided, deadline)
+	if err == nil && r.Engine == nil && len(avoided) > 0 {
+		// Only an avoided engine may be left. This call has less time, so its failure says nothing about the nodes.
+		_, err = r.askNodes(ctx, request, nil, deadline)
 	}
 	if err == nil {
 		if r.Engine == nil && !slices.Contains(finalReasons, r.Reason) {
-			r.fallBack(failed, r.Reason)
+			r.fallBack(request, avoided, r.Reason)
 		}
 		return
 	}
-	code, isOutage := classifyChooseError(err)
+	code := status.Code(err)
 	// A caller that has given up says nothing about the nodes.
 	if ctx.Err() == nil && memory.recordError(code, isOutage, time.Now()) {
 		slog.Warn("prefixd: Choose failed, so the client chooses among the engines that it knows", "error", err)
 	}
-	if !r.fallBack(failed, err.Error()) && code == codes.OutOfRange {
+	if !r.fallBack(request, avoided, err.Error()) && code == codes.OutOfRange {
 		// The nodes still know the model's engines. After another error, the reason remains the first one.
-		small := shallowCopy(r.request)
-		small.Body, small.TokenIds, small.Model = nil, nil, r.model.model
-		_ = r.askNodes(ctx, small, failed)
+		request.Body, request.TokenIds, request.Model = nil, nil, r.model.model
+		_, _ = r.askNodes(ctx, request, avoided, deadline)
 	}
 }
 
-// classifyChooseError returns the code of a failed call, and whether other calls would wait for the nodes in vain too.
-func classifyChooseError(err error) (code codes.Code, isOutage bool) {
-	var unavailable *UnavailableError
-	if !errors.As(err, &unavailable) {
-		return status.Code(err), false
-	}
-	for _, failure := range unavailable.Failures {
-		if status.Code(failure.Err) == codes.ResourceExhausted {
-			// Nodes that are too busy for this request may still answer smaller ones.
-			return codes.ResourceExhausted, false
-		}
-	}
-	return codes.Unavailable, true
-}
-
-// askNodes calls Choose with a new request id, which all attempts share, and adopts the answer.
-func (r *ChosenRequest) askNodes(ctx context.Context, request *gatewaypb.ChooseRequest, failed []string) error {
+// askNodes calls Choose with a new request id, which all attempts share, and adopts the answer. isOutage is true if
+// other calls would wait for the nodes in vain too.
+func (r *ChosenRequest) askNodes(
+	ctx context.Context, request *gatewaypb.ChooseRequest, avoided []string, deadline time.Time,
+) (isOutage bool, err error) {
 	type nodeAnswer struct {
 		response *gatewaypb.ChooseResponse
 		node     *node
@@ -191,38 +189,52 @@ func (r *ChosenRequest) askNodes(ctx context.Context, request *gatewaypb.ChooseR
 	message := shallowCopy(request)
 	message.RequestId = 1 + rand.Uint64N(math.MaxUint64)
 	message.KnownEnginesVersion = c.fallback.enginesVersion(r.model, time.Now())
-	message.ExcludedEngines = append(message.ExcludedEngines, failed...)
-	plan := callPlan{kind: read, preferred: c.fallback.preferredNode(r.model)}
+	message.ExcludedEngines = append(message.ExcludedEngines, avoided...)
+	plan := callPlan{kind: read, deadline: deadline, preferred: c.fallback.preferredNode(r.model)}
+	// All attempts have ended when the call returns.
+	var mu sync.Mutex
+	called, isOverloaded := map[*node]bool{}, false
 	answer, err := unary(ctx, c, plan, nil, func(ctx context.Context, node *node, options []grpc.CallOption) (nodeAnswer, error) {
 		response, err := node.gateway.Choose(ctx, message, options...)
+		mu.Lock()
+		defer mu.Unlock()
+		called[node] = true
+		isOverloaded = isOverloaded || status.Code(err) == codes.ResourceExhausted
 		return nodeAnswer{response, node}, err
 	})
+	if _, isUnanswered := errors.AsType[*UnavailableError](err); isUnanswered {
+		// The call has timed out or was cancelled, but a node may have chosen an engine.
+		for node := range called {
+			c.openRequest(node, message.RequestId, request.TenantId)
+			node.progress.push(&gatewaypb.Progress{RequestId: message.RequestId, Event: gatewaypb.Progress_CANCELLED})
+		}
+		// Nodes that are too busy for one request may still answer another.
+		return !isOverloaded, err
+	}
 	if err != nil {
-		return err
+		return false, err
 	}
 	response := answer.response
 	c.fallback.recordAnswer(r.model, response, time.Now())
 	c.fallback.recordPreference(r.model, response, answer.node)
 	r.Engine, r.Reason = response.Engine, response.Reason
-	if r.Engine == nil {
-		return nil
+	if r.Engine != nil {
+		r.PromptTokens, r.CachedTokens, r.IsExact = int(response.PromptTokens), int(response.CachedTokens), response.IsExact
+		r.progress, r.requestID = answer.node.progress, message.RequestId
+		c.openRequest(answer.node, r.requestID, request.TenantId)
 	}
-	r.PromptTokens, r.CachedTokens, r.IsExact = int(response.PromptTokens), int(response.CachedTokens), response.IsExact
-	r.progress, r.requestID = answer.node.progress, message.RequestId
-	if r.progress.add(r.requestID, request.TenantId) {
-		go c.sendProgress(answer.node)
-	}
-	return nil
+	return false, nil
 }
 
 // fallBack lets the client choose. It returns false if it knows no engine for the request.
-func (r *ChosenRequest) fallBack(failed []string, cause string) bool {
+func (r *ChosenRequest) fallBack(request *gatewaypb.ChooseRequest, avoided []string, cause string) bool {
 	r.Reason = "fallback: " + cause
-	r.Engine, r.inFlight = r.client.fallback.choose(r.model, r.request, failed)
+	r.Engine, r.inFlight = r.client.fallback.choose(r.model, request, avoided)
 	return r.Engine != nil
 }
 
-// shallowCopy copies the fields that callers set. The copy shares the prompt, but has its own lists of engines.
+// shallowCopy copies the fields that callers set. The copy shares the prompt, but has its own lists of engines,
+// which are nil only if the originals are.
 func shallowCopy(request *gatewaypb.ChooseRequest) *gatewaypb.ChooseRequest {
 	return &gatewaypb.ChooseRequest{
 		TenantId:        request.GetTenantId(),

@@ -103,14 +103,31 @@ func TestTheLeastRecentlyUsedModelIsForgotten(t *testing.T) {
 }
 
 func TestAFailureExpiresAndConcernsOneTenant(t *testing.T) {
-	f := newFallback()
+	f := newEngineFailures()
 	start := time.Now()
-	f.recordEngineFailure("a", "e0", start)
-	if failed := f.failedEngines("a", start.Add(failureMemory/2)); !slices.Equal(failed, []string{"e0"}) {
+	engine := engineKey{"a", "e0", ""}
+	f.record(&failedAttempt{engine: engine, failedAt: start, isBlamed: true})
+	if failed := f.recent("a", true, start.Add(failureMemory/2)); !slices.Equal(failed, []engineKey{engine}) {
 		t.Errorf("failed engines: %v", failed)
 	}
-	if failed := append(f.failedEngines("b", start), f.failedEngines("a", start.Add(failureMemory))...); failed != nil {
+	// A later failure without blame doesn't prolong the blame.
+	f.record(&failedAttempt{engine: engine, failedAt: start.Add(time.Second)})
+	if failed := append(f.recent("b", false, start), f.recent("a", true, start.Add(failureMemory))...); failed != nil {
 		t.Errorf("failed engines: %v", failed)
+	}
+	if f.recent("a", false, start.Add(2*failureMemory)) != nil || len(f.engines) > 0 {
+		t.Errorf("the failures are kept: %v", f.engines)
+	}
+}
+
+func TestUnknownModelsHaveFewChoosersAndDisplaceNoEngines(t *testing.T) {
+	f := newFallback()
+	learn(f, "a", time.Now())
+	for number := range 2 * maxModels {
+		chosenURL(f, &gatewaypb.ChooseRequest{Model: fmt.Sprint(number), AllowedEngines: []string{"host:1"}})
+	}
+	if len(f.choosers) != maxModels || chosenURL(f, chat("a", "")) == "" {
+		t.Errorf("%d choosers, and %d models", len(f.choosers), len(f.models))
 	}
 }
 
@@ -150,7 +167,7 @@ func TestACallerThatGivesUpBlamesNeitherTheNodesNorTheEngine(t *testing.T) {
 	if request.Engine == nil || request.Retry(ctx, 0) {
 		t.Errorf("the request is %+v", request)
 	}
-	if client.fallback.failedEngines("", time.Now()) != nil || client.fallback.skipsNodes(time.Now(), time.Second) {
+	if client.failures.recent("", false, time.Now()) != nil || client.fallback.skipsNodes(time.Now(), time.Second) {
 		t.Error("the cancellation affects other requests")
 	}
 }

@@ -136,6 +136,8 @@ func newClient(t *testing.T, config Config, nodes ...*fakeNode) *Client {
 	for _, node := range nodes {
 		config.Servers = append(config.Servers, node.address)
 	}
+	// The default of a lookup is too short for a busy machine.
+	config.ReadTimeout = cmp.Or(config.ReadTimeout, 2*time.Second)
 	client, err := New(config)
 	if err != nil {
 		t.Fatal(err)

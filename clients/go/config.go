@@ -16,8 +16,11 @@ type Config struct {
 	Token string
 	// TLS is the configuration for connections with TLS. Nil is for connections without.
 	TLS *tls.Config
-	// ReadTimeout limits a read with all its attempts; 2 seconds by default. An earlier deadline of the context
-	// replaces it.
+	// LookupTimeout limits a choice or a lookup with all its attempts. The default is ReadTimeout if that is set, and
+	// otherwise 0.5 seconds.
+	LookupTimeout time.Duration
+	// ReadTimeout limits another read with all its attempts; 2 seconds by default. An earlier deadline of the context
+	// replaces any timeout.
 	ReadTimeout time.Duration
 	// WriteTimeout limits a write with all its attempts; 15 seconds by default.
 	WriteTimeout time.Duration
@@ -30,6 +33,7 @@ type Config struct {
 }
 
 func (c Config) withDefaults() Config {
+	c.LookupTimeout = cmp.Or(c.LookupTimeout, c.ReadTimeout, 500*time.Millisecond)
 	c.ReadTimeout = cmp.Or(c.ReadTimeout, 2*time.Second)
 	c.WriteTimeout = cmp.Or(c.WriteTimeout, 15*time.Second)
 	c.ConnectTimeout = cmp.Or(c.ConnectTimeout, time.Second)

@@ -2,10 +2,9 @@ package prefixd
 
 import (
 	"cmp"
-	"net"
+	"hash/maphash"
+	"math/rand/v2"
 	"slices"
-	"strconv"
-	"strings"
 	"sync"
 	"time"
 
@@ -18,14 +17,12 @@ import (
 )
 
 const (
-	// Time for which all requests avoid an engine that has failed.
-	failureMemory = 10 * time.Second
 	// Time for which requests skip the nodes after none of them has answered.
 	outagePause = time.Second
 	// Time after their last listing for which engines serve although the nodes know none. An emptied cluster learns
 	// them again.
 	emptyClusterGrace = time.Minute
-	// Most models whose engines are remembered.
+	// Most models with known engines, and most models with a chooser.
 	maxModels = 1024
 	// Matched tokens of a conversation's usual engine. With 2, the chooser leaves it at about twice the others' load.
 	affinityTokens = 2
@@ -42,17 +39,15 @@ func newModelKey(request *gatewaypb.ChooseRequest) modelKey {
 	return key
 }
 
-type engineKey struct{ tenant, replicaID string }
-
 // fallback has what a client remembers between choices, and chooses an engine when the nodes don't. The rules are in
 // docs/index/client-failover.md. It is safe for concurrent use, and makes no calls.
 type fallback struct {
 	mu     sync.Mutex
 	models map[modelKey]*knownEngines
-	// chooser is for the requests whose model has no known engines.
-	chooser *EngineChooser
-	// failures has the time of each engine's latest failure.
-	failures map[engineKey]time.Time
+	// choosers has the hash of a model's key as its key. Users can name any model, which must not displace the known
+	// engines.
+	choosers map[uint64]*EngineChooser
+	seed     maphash.Seed
 	// nextProbe is set while no node answers. It is the time at which the next request tries them.
 	nextProbe    time.Time
 	loggedErrors map[codes.Code]bool
@@ -61,7 +56,6 @@ type fallback struct {
 type knownEngines struct {
 	version uint64
 	engines []*gatewaypb.Engine
-	chooser *EngineChooser
 	usedAt  time.Time
 	// listedAt is the time of the last answer that had this list or its version.
 	listedAt time.Time
@@ -72,8 +66,8 @@ type knownEngines struct {
 func newFallback() *fallback {
 	return &fallback{
 		models:       map[modelKey]*knownEngines{},
-		chooser:      NewEngineChooser(),
-		failures:     map[engineKey]time.Time{},
+		choosers:     map[uint64]*EngineChooser{},
+		seed:         maphash.MakeSeed(),
 		loggedErrors: map[codes.Code]bool{},
 	}
 }
@@ -88,6 +82,13 @@ func (f *fallback) enginesVersion(key modelKey, now time.Time) uint64 {
 	}
 	known.usedAt = now
 	return known.version
+}
+
+// engines returns the known engines of a model, which the caller must not change.
+func (f *fallback) engines(key modelKey) []*gatewaypb.Engine {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return cmp.Or(f.models[key], &knownEngines{}).engines
 }
 
 // recordAnswer records the answer of a node, and keeps, confirms or forgets the model's engines.
@@ -111,7 +112,7 @@ func (f *fallback) recordAnswer(key modelKey, response *gatewaypb.ChooseResponse
 		if len(f.models) >= maxModels {
 			f.forgetOldestModel(now)
 		}
-		known = &knownEngines{chooser: NewEngineChooser()}
+		known = &knownEngines{}
 		f.models[key] = known
 	}
 	known.version, known.engines, known.usedAt, known.listedAt = response.EnginesVersion, response.Engines, now, now
@@ -176,49 +177,32 @@ func (f *fallback) skipsNodes(now time.Time, callTimeout time.Duration) bool {
 	return false
 }
 
-func (f *fallback) recordEngineFailure(tenant, replicaID string, now time.Time) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	f.failures[engineKey{tenant, replicaID}] = now
-}
-
-// failedEngines returns the engines of a tenant that have failed recently.
-func (f *fallback) failedEngines(tenant string, now time.Time) []string {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	var failed []string
-	for key, failedAt := range f.failures {
-		if now.Sub(failedAt) >= failureMemory {
-			delete(f.failures, key)
-		} else if key.tenant == tenant {
-			failed = append(failed, key.replicaID)
-		}
-	}
-	return failed
-}
-
-// choose chooses among the known engines, or else among the request's allowed engines. A failed engine is chosen only
+// choose chooses among the known engines, or else among the request's allowed engines. An avoided engine is chosen only
 // if no other is left. Both results are nil if there is no engine.
-func (f *fallback) choose(key modelKey, request *gatewaypb.ChooseRequest, failed []string) (*gatewaypb.Engine, *InFlightRequest) {
-	start := conversationStart(request.Body)
-	conversation := xxh3.Hash(start)
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	known := cmp.Or(f.models[key], &knownEngines{chooser: f.chooser})
-	engines := withoutEngines(allowedEngines(known.engines, request.AllowedEngines), request.ExcludedEngines)
-	if working := withoutEngines(engines, failed); len(working) > 0 {
+func (f *fallback) choose(key modelKey, request *gatewaypb.ChooseRequest, avoided []string) (*gatewaypb.Engine, *InFlightRequest) {
+	engines, unlisted := allowedEngines(f.engines(key), request.AllowedEngines)
+	if len(engines) == 0 {
+		engines = unlisted
+	}
+	engines = withoutEngines(engines, request.ExcludedEngines)
+	if working := withoutEngines(engines, avoided); len(working) > 0 {
 		engines = working
 	}
-	var ids []string
-	for _, engine := range engines {
-		ids = append(ids, engine.ReplicaId)
+	if len(engines) == 0 {
+		return nil, nil
 	}
-	known.chooser.SetEngines(ids...)
+	ids := replicaIDs(engines)
 	var lookup *inferencecache.LookupRouteResponse
-	if start != nil && len(ids) > 0 {
-		lookup = affinity(conversation, ids)
+	if start := conversationStart(request.Body); start != nil {
+		lookup = affinity(xxh3.Hash(start), ids)
 	}
-	inFlight, err := known.chooser.Choose(request.TokenIds, lookup)
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	chooser := f.chooser(key)
+	// The chooser forgets an idle engine that a request may not use, and takes the first of its new engines.
+	first := rand.N(len(ids))
+	chooser.SetEngines(slices.Concat(ids[first:], ids[:first])...)
+	inFlight, err := chooser.Choose(request.TokenIds, lookup)
 	if err != nil {
 		return nil, nil
 	}
@@ -226,54 +210,19 @@ func (f *fallback) choose(key modelKey, request *gatewaypb.ChooseRequest, failed
 	return proto.CloneOf(engines[slices.Index(ids, inFlight.Engine)]), inFlight
 }
 
-// allowedEngines returns the known engines that are allowed. If there are none, the allowed names are the engines.
-func allowedEngines(known []*gatewaypb.Engine, allowed []string) []*gatewaypb.Engine {
-	var engines []*gatewaypb.Engine
-	for _, engine := range known {
-		if len(allowed) == 0 || isListed(engine, allowed) {
-			engines = append(engines, engine)
+// chooser returns the chooser of a model. Beyond the limit, it replaces that of any other model. The caller has the lock.
+func (f *fallback) chooser(key modelKey) *EngineChooser {
+	hash := maphash.Comparable(f.seed, key)
+	if f.choosers[hash] == nil {
+		for other := range f.choosers {
+			if len(f.choosers) < maxModels {
+				break
+			}
+			delete(f.choosers, other)
 		}
+		f.choosers[hash] = NewEngineChooser()
 	}
-	if len(engines) == 0 {
-		for _, name := range allowed {
-			engines = append(engines, &gatewaypb.Engine{ReplicaId: name, Url: urlOfName(name)})
-		}
-	}
-	return engines
-}
-
-func withoutEngines(engines []*gatewaypb.Engine, names []string) []*gatewaypb.Engine {
-	return slices.DeleteFunc(slices.Clone(engines), func(engine *gatewaypb.Engine) bool { return isListed(engine, names) })
-}
-
-// urlOfName returns the URL of an engine that is named by a URL or as HOST:PORT. It is empty for any other name.
-func urlOfName(name string) string {
-	if strings.Contains(name, "://") {
-		return strings.TrimRight(name, "/")
-	}
-	_, port, _ := net.SplitHostPort(name)
-	if _, err := strconv.ParseUint(port, 10, 16); err != nil {
-		return ""
-	}
-	return "http://" + name
-}
-
-// isListed returns true if one of the names is the engine's replica id, URL or HOST:PORT.
-func isListed(engine *gatewaypb.Engine, names []string) bool {
-	address := hostAndPort(engine.Url)
-	return slices.ContainsFunc(names, func(name string) bool {
-		return name == engine.ReplicaId || (address != "" && hostAndPort(name) == address)
-	})
-}
-
-func hostAndPort(url string) string {
-	_, rest, isURL := strings.Cut(url, "://")
-	if !isURL {
-		// A replica id such as HOST:PORT/1 names one rank of an engine, so only a URL loses its path.
-		return url
-	}
-	address, _, _ := strings.Cut(rest, "/")
-	return address
+	return f.choosers[hash]
 }
 
 // affinity returns a lookup that favors one engine for a conversation, by rendezvous hashing.

@@ -118,6 +118,13 @@ func (q *progressQueue) stopIfIdle() bool {
 	return !q.hasSender
 }
 
+// openRequest reports a request to a node as running, until an event ends it.
+func (c *Client) openRequest(node *node, requestID uint64, tenant string) {
+	if node.progress.add(requestID, tenant) {
+		go c.sendProgress(node)
+	}
+}
+
 // sendProgress sends the progress of one node's requests, until none is open or the client is closed.
 func (c *Client) sendProgress(node *node) {
 	release := c.nodes.hold(node)

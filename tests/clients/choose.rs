@@ -4,10 +4,11 @@ use crate::driver::{BLOCK_TOKENS, Driver, Language, each, unused_servers};
 use crate::failover::with_nodes;
 use crate::fake_gateway::{ENGINES, ENGINES_VERSION, engine};
 use crate::fake_node::{Behavior, FakeNode, MAX_MESSAGE_BYTES};
+use futures::future::join_all;
 use prefixd_harness::cluster::WAIT_LIMIT;
 use prefixd_proto::gateway::progress::Event;
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 const PATH: &str = "/v1/chat/completions";
@@ -19,26 +20,37 @@ fn body(text: &str) -> String {
     format!(r#"{{ "messages": [{{"role":"user", "content":"{text}"}}],  "model":"m" }}"#)
 }
 
-fn choose(text: &str) -> Value {
-    json!({"op": "choose", "path": PATH, "body": body(text), "engines": []})
+pub fn choose(text: &str) -> Value {
+    json!({"op": "choose", "path": PATH, "body": body(text)})
+}
+
+/// Returns the operation that chooses an engine for a short request of a model, which belongs to no conversation.
+pub fn choose_for(model: &str) -> Value {
+    json!({"op": "choose", "path": "/v1/completions", "body": json!({"model": model, "prompt": "a"}).to_string()})
+}
+
+/// Adds a list of `engines`, or a list to `exclude`, to a choice.
+pub fn with_names(mut operation: Value, list: &str, names: &[&str]) -> Value {
+    operation[list] = json!(names);
+    operation
 }
 
 /// Returns the operation that retries the last request. The status 0 stands for no response.
-fn retry(status: u16) -> Value {
+pub fn retry(status: u16) -> Value {
     json!({"op": "retry", "status": status})
 }
 
-async fn report(driver: &mut Driver, event: &str) {
+pub async fn report(driver: &mut Driver, event: &str) {
     driver.run(json!({"op": event})).await;
 }
 
-async fn expect_engine(driver: &mut Driver, operation: Value, engine: Option<&str>) {
+pub async fn expect_engine(driver: &mut Driver, operation: Value, engine: Option<&str>) {
     let answer = driver.call(operation).await;
     assert_eq!(answer.get("engine"), Some(&json!(engine)), "the {} client: {answer}", driver.client);
 }
 
 /// Asserts that the client has fallen back to one of the known engines, and returns its replica id.
-async fn expect_fallback(driver: &mut Driver, operation: Value) -> String {
+pub async fn expect_fallback(driver: &mut Driver, operation: Value) -> String {
     let answer = driver.call(operation).await;
     let known = ENGINES.iter().find(|id| answer["engine"] == **id);
     let known = engine(known.unwrap_or_else(|| panic!("the {} client: {answer}", driver.client)));
@@ -49,7 +61,7 @@ async fn expect_fallback(driver: &mut Driver, operation: Value) -> String {
 }
 
 /// Waits until a node has received an event.
-async fn wait_for_event(driver: &Driver, node: &FakeNode, request_id: u64, event: Event, status: u32) {
+pub async fn wait_for_event(driver: &Driver, node: &FakeNode, request_id: u64, event: Event, status: u32) {
     let began = Instant::now();
     loop {
         for (tenant, progress) in node.gateway().progress {
@@ -62,7 +74,7 @@ async fn wait_for_event(driver: &Driver, node: &FakeNode, request_id: u64, event
     }
 }
 
-fn last_request_id(node: &FakeNode) -> u64 {
+pub fn last_request_id(node: &FakeNode) -> u64 {
     node.gateway().choices.last().unwrap().request_id
 }
 
@@ -155,6 +167,33 @@ pub async fn progress_reaches_the_node_that_answered(languages: &[Language]) {
     .await;
 }
 
+pub async fn a_cancelled_choice_ends_on_each_called_node(languages: &[Language]) {
+    // Only a signal interrupts Python without asyncio, which has a test of its own.
+    for language in languages.iter().filter(|language| !matches!(language, Language::Python)) {
+        let nodes = join_all([Behavior::Silent; 2].map(FakeNode::start)).await;
+        let servers: Vec<String> = nodes.iter().map(|node| node.address.clone()).collect();
+        let mut driver = Driver::with_lookup_timeout(*language, &servers, BLOCK_TOKENS, Some(2 * WAIT_LIMIT)).await;
+        driver.run(json!({"op": "start_choose", "path": PATH, "body": body("a")})).await;
+        let began = Instant::now();
+        while nodes.iter().any(|node| node.gateway().choices.is_empty()) {
+            assert!(began.elapsed() < WAIT_LIMIT, "the {} client doesn't call both nodes", driver.client);
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        report(&mut driver, "interrupt").await;
+        for node in &nodes {
+            wait_for_event(&driver, node, last_request_id(node), Event::Cancelled, 0).await;
+        }
+    }
+}
+
+pub async fn a_choice_that_times_out_ends_on_its_node(languages: &[Language]) {
+    with_nodes(languages, [Behavior::Silent], async |driver, nodes| {
+        expect_engine(driver, choose("a"), None).await;
+        wait_for_event(driver, &nodes[0], last_request_id(&nodes[0]), Event::Cancelled, 0).await;
+    })
+    .await;
+}
+
 pub async fn a_retry_names_another_engine(languages: &[Language]) {
     with_nodes(languages, [Behavior::Healthy], async |driver, nodes| {
         expect_engine(driver, choose("a"), Some("e0")).await;
@@ -165,35 +204,6 @@ pub async fn a_retry_names_another_engine(languages: &[Language]) {
             expect_engine(driver, retry(status), next).await;
             wait_for_event(driver, &nodes[0], id, Event::Failed, status.into()).await;
         }
-    })
-    .await;
-}
-
-pub async fn a_failed_engine_is_avoided_unless_no_other_is_left(languages: &[Language]) {
-    with_nodes(languages, [Behavior::Healthy], async |driver, _| {
-        expect_engine(driver, choose("a"), Some("e0")).await;
-        expect_engine(driver, retry(429), Some("e1")).await;
-
-        expect_engine(driver, choose("b"), Some("e0")).await;
-        expect_engine(driver, retry(500), Some("e1")).await;
-
-        expect_engine(driver, choose("c"), Some("e1")).await;
-        expect_engine(driver, retry(0), Some("e2")).await;
-
-        expect_engine(driver, choose("d"), Some("e2")).await;
-        let answer = driver.call(retry(502)).await;
-        assert!(answer["engine"] == "e0" || answer["engine"] == "e1", "the {} client: {answer}", driver.client);
-    })
-    .await;
-}
-
-pub async fn a_request_that_fails_everywhere_costs_one_engine(languages: &[Language]) {
-    with_nodes(languages, [Behavior::Healthy], async |driver, _| {
-        expect_engine(driver, choose("a"), Some("e0")).await;
-        for next in [Some("e1"), Some("e2"), None] {
-            expect_engine(driver, retry(500), next).await;
-        }
-        expect_engine(driver, choose("b"), Some("e1")).await;
     })
     .await;
 }
@@ -273,6 +283,39 @@ pub async fn the_allowed_engines_serve_without_any_node(languages: &[Language]) 
 
 pub async fn the_allowed_engines_serve_with_an_old_node(languages: &[Language]) {
     with_nodes(languages, [Behavior::WithoutGateway], async |driver, _| expect_allowed_engines(driver).await).await;
+}
+
+pub async fn the_fallback_spreads_the_requests_of_each_model(languages: &[Language]) {
+    with_nodes(languages, [Behavior::Healthy], async |driver, nodes| {
+        nodes[0].set_engines("b", ["b0", "b1", "b2"].map(engine).into());
+        expect_engine(driver, choose_for("a"), Some("e0")).await;
+        expect_engine(driver, choose_for("b"), Some("b0")).await;
+        nodes[0].set(Behavior::WithoutGateway);
+        // The client knows the engines of two models, and the others have only names.
+        let choices = [
+            choose_for("a"),
+            choose_for("b"),
+            with_names(choose_for("c"), "engines", &["c:0", "c:1", "c:2"]),
+            with_names(choose_for("d"), "engines", &["d:0", "d:1", "d:2"]),
+        ];
+        let counts = count_engines(driver, &choices, 12).await;
+        assert_eq!(Vec::from_iter(counts.values()), [&4; 12], "the {} client: {counts:?}", driver.client);
+
+        let lists = [["x:0", "x:1"], ["y:0", "y:1"]].map(|names| with_names(choose_for("e"), "engines", &names));
+        let counts = count_engines(driver, &lists, 30).await;
+        assert_eq!(counts.len(), 4, "the {} client: {counts:?}", driver.client);
+    })
+    .await;
+}
+
+/// Makes the choices in turn, one request at a time, and returns the number of requests of each engine.
+async fn count_engines(driver: &mut Driver, choices: &[Value], rounds: usize) -> BTreeMap<String, usize> {
+    let mut counts = BTreeMap::new();
+    for choice in choices.iter().cycle().take(rounds * choices.len()) {
+        *counts.entry(driver.call(choice.clone()).await["engine"].to_string()).or_default() += 1;
+        report(driver, "complete").await;
+    }
+    counts
 }
 
 pub async fn a_body_that_is_too_large_gets_an_engine(languages: &[Language]) {

@@ -80,8 +80,19 @@ impl Driver {
         futures::future::join_all(languages.iter().map(|language| Self::start(*language, servers, block_tokens))).await
     }
 
-    /// Starts the driver of one client.
+    /// Starts the driver of one client. Its lookups wait longer than by default, because the machine may be busy.
     pub async fn start(language: Language, servers: &[String], block_tokens: u32) -> Self {
+        let seconds = if matches!(language, Language::Python | Language::PythonAsync) { 5 } else { 2 };
+        Self::with_lookup_timeout(language, servers, block_tokens, Some(Duration::from_secs(seconds))).await
+    }
+
+    /// Starts the driver of one client, with a timeout for choices and lookups, or else with the client's default.
+    pub async fn with_lookup_timeout(
+        language: Language,
+        servers: &[String],
+        block_tokens: u32,
+        timeout: Option<Duration>,
+    ) -> Self {
         let command = language.command();
         let (file, arguments) = command.split_first().unwrap();
         // It accepts connections, and never answers.
@@ -105,6 +116,7 @@ impl Driver {
             "model": "m",
             "hash_scheme": "s",
             "block_tokens": block_tokens,
+            "lookup_timeout_ms": timeout.map(|timeout| timeout.as_millis()),
         });
         driver.expect(settings, json!({"ok": true})).await;
         driver

@@ -1,9 +1,10 @@
-//! The gateway's calls on a fake node. It has three engines, and chooses the first one that isn't excluded.
+//! The gateway's calls on a fake node. It chooses the first engine that isn't excluded.
 
 use prefixd_proto::gateway::{ChooseRequest, ChooseResponse, Engine, Progress, ReportProgressRequest};
 use prost::Message;
+use std::collections::HashMap;
 
-/// Replica ids of the engines.
+/// Replica ids of the engines of a model, unless a test sets others.
 pub const ENGINES: [&str; 3] = ["e0", "e1", "e2"];
 /// Version of the list of engines.
 pub const ENGINES_VERSION: u64 = 7;
@@ -14,6 +15,8 @@ pub struct FakeGateway {
     pub choices: Vec<ChooseRequest>,
     /// Events with their tenants.
     pub progress: Vec<(String, Progress)>,
+    /// The engines of the models that don't have [`ENGINES`].
+    pub models: HashMap<String, Vec<Engine>>,
     /// If set, the node names and lists no engine, for this reason.
     pub refusal: Option<&'static str>,
     /// If set, the only engine that can be chosen, as for a stored response.
@@ -30,7 +33,9 @@ impl FakeGateway {
         if let Some(refusal) = self.refusal {
             return ChooseResponse { reason: refusal.to_owned(), ..Default::default() };
         }
-        let engines = ENGINES.map(engine);
+        let body: serde_json::Value = serde_json::from_slice(&request.body).unwrap_or_default();
+        let engines = self.models.get(body["model"].as_str().unwrap_or_default()).cloned();
+        let engines = engines.unwrap_or_else(|| ENGINES.map(engine).into());
         let is_excluded = |engine: &Engine| {
             request.excluded_engines.iter().any(|name| [&engine.replica_id, &engine.url].contains(&name))
         };
@@ -44,7 +49,7 @@ impl FakeGateway {
             cached_tokens: 32,
             is_exact: true,
             engines_version: ENGINES_VERSION,
-            engines: if request.known_engines_version == ENGINES_VERSION { Vec::new() } else { engines.into() },
+            engines: if request.known_engines_version == ENGINES_VERSION { Vec::new() } else { engines },
             prefer_this_node: self.is_preferred,
         }
     }

@@ -7,6 +7,7 @@ use h2::server::SendResponse;
 use h2::{Reason, RecvStream};
 use prefixd_proto::DRY_RUN_HEADER;
 use prefixd_proto::engine::{RegisterResponse, ReportResponse, report_response};
+use prefixd_proto::gateway::Engine;
 use prefixd_proto::inferencecache::{Ack, LookupRouteResponse};
 use prost::Message;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -34,6 +35,8 @@ pub enum Behavior {
     StallingProgress,
     /// Is of a release without Choose.
     WithoutGateway,
+    /// Rejects the next calls of Choose with RESOURCE_EXHAUSTED, this many times, and then with UNAVAILABLE.
+    Overloaded(usize),
     /// Sends GOAWAY with each answer.
     Closing,
     /// Fails one call, and is healthy afterwards.
@@ -60,6 +63,8 @@ pub struct FakeNode {
     calls: AtomicUsize,
     dry_runs: AtomicUsize,
     gateway: Mutex<FakeGateway>,
+    /// The method and the timeout of each call that has one.
+    timeouts: Mutex<Vec<(String, Duration)>>,
 }
 
 impl FakeNode {
@@ -72,6 +77,7 @@ impl FakeNode {
             calls: AtomicUsize::new(0),
             dry_runs: AtomicUsize::new(0),
             gateway: Mutex::default(),
+            timeouts: Mutex::default(),
         });
         let server = Arc::clone(&node);
         tokio::spawn(async move {
@@ -111,6 +117,17 @@ impl FakeNode {
         self.gateway.lock().unwrap().refusal = Some(reason);
     }
 
+    /// Sets the engines of a model, before a client has asked for them.
+    pub fn set_engines(&self, model: &str, engines: Vec<Engine>) {
+        self.gateway.lock().unwrap().models.insert(model.to_owned(), engines);
+    }
+
+    /// Returns the timeouts of the calls of a method, oldest first.
+    pub fn timeouts(&self, method: &str) -> Vec<Duration> {
+        let timeouts = self.timeouts.lock().unwrap();
+        timeouts.iter().filter(|(called, _)| called == method).map(|(_, timeout)| *timeout).collect()
+    }
+
     /// Lets Choose name only this engine.
     pub fn set_owner(&self, replica_id: &'static str) {
         self.gateway.lock().unwrap().owner = Some(replica_id);
@@ -146,6 +163,7 @@ impl FakeNode {
             "LookupRoute" => {
                 LookupRouteResponse { reason_code: self.address.clone(), ..Default::default() }.encode_to_vec()
             }
+            "GetCacheState" => Vec::new(),
             "Register" => RegisterResponse { epoch: 1, ..Default::default() }.encode_to_vec(),
             "Report" => ReportResponse { result: report_response::Result::Accepted.into(), ..Default::default() }
                 .encode_to_vec(),
@@ -161,6 +179,7 @@ async fn answer(
     behavior: Behavior,
 ) -> Result<(), h2::Error> {
     let method = request.uri().path().rsplit('/').next().unwrap().to_owned();
+    node.timeouts.lock().unwrap().extend(timeout(request.headers()).map(|timeout| (method.clone(), timeout)));
     let mut body = request.into_body();
     let mut received = Vec::new();
     while let Some(data) = body.data().await {
@@ -177,7 +196,16 @@ async fn answer(
     match behavior {
         Behavior::StallingProgress if method == "ReportProgress" => std::future::pending::<()>().await,
         Behavior::WithoutGateway if method == "Choose" => return refuse(respond, Code::Unimplemented),
-        Behavior::Healthy | Behavior::Closing | Behavior::StallingProgress | Behavior::WithoutGateway => {}
+        Behavior::Overloaded(0) if method == "Choose" => return refuse(respond, Code::Unavailable),
+        Behavior::Overloaded(calls) if method == "Choose" => {
+            node.set(Behavior::Overloaded(calls - 1));
+            return refuse(respond, Code::ResourceExhausted);
+        }
+        Behavior::Healthy
+        | Behavior::Closing
+        | Behavior::StallingProgress
+        | Behavior::WithoutGateway
+        | Behavior::Overloaded(_) => {}
         Behavior::Stale(ms) => stale_ms = ms,
         Behavior::Slow(delay) => tokio::time::sleep(delay).await,
         Behavior::Silent => std::future::pending::<()>().await,
@@ -192,6 +220,20 @@ async fn answer(
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
     stream.send_trailers(trailers)
+}
+
+fn timeout(headers: &HeaderMap) -> Option<Duration> {
+    let text = headers.get("grpc-timeout")?.to_str().unwrap();
+    let (count, unit) = text.split_at(text.len() - 1);
+    let unit = match unit {
+        "n" => Duration::from_nanos(1),
+        "u" => Duration::from_micros(1),
+        "m" => Duration::from_millis(1),
+        "S" => Duration::from_secs(1),
+        "M" => Duration::from_mins(1),
+        _ => Duration::from_hours(1),
+    };
+    Some(unit * count.parse::<u32>().unwrap())
 }
 
 fn refuse(mut respond: SendResponse<Bytes>, code: Code) -> Result<(), h2::Error> {

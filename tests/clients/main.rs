@@ -2,6 +2,7 @@
 
 #![expect(clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
 
+mod blame;
 mod choose;
 mod driver;
 mod events;
@@ -10,7 +11,9 @@ mod fake_gateway;
 mod fake_node;
 mod faults;
 mod hashes;
+mod names;
 mod reporters;
+mod timeouts;
 
 /// Declares a test of each case for some languages.
 macro_rules! cases {
@@ -18,11 +21,18 @@ macro_rules! cases {
         mod $module {
             use crate::driver::Language::*;
 
+            cases!($(#[$attribute])* blame::a_bad_request_withdraws_only_its_own_blame, $languages);
+            cases!($(#[$attribute])* blame::a_success_restores_the_blame, $languages);
+            cases!($(#[$attribute])* blame::at_most_half_of_the_engines_are_avoided, $languages);
+            cases!($(#[$attribute])* blame::engines_that_only_the_gateway_knows_are_avoided, $languages);
+            cases!($(#[$attribute])* blame::models_share_the_failures_of_their_common_engines, $languages);
+            cases!($(#[$attribute])* blame::the_statuses_of_a_request_decide_the_blame, $languages);
+            cases!($(#[$attribute])* blame::two_dead_engines_fail_one_request_that_retries_once, $languages);
             cases!($(#[$attribute])* choose::a_body_that_is_too_large_gets_an_engine, $languages);
+            cases!($(#[$attribute])* choose::a_cancelled_choice_ends_on_each_called_node, $languages);
             cases!($(#[$attribute])* choose::a_choice_sends_the_unchanged_request, $languages);
-            cases!($(#[$attribute])* choose::a_failed_engine_is_avoided_unless_no_other_is_left, $languages);
+            cases!($(#[$attribute])* choose::a_choice_that_times_out_ends_on_its_node, $languages);
             cases!($(#[$attribute])* choose::a_first_body_that_is_too_large_gets_an_engine, $languages);
-            cases!($(#[$attribute])* choose::a_request_that_fails_everywhere_costs_one_engine, $languages);
             cases!($(#[$attribute])* choose::a_retry_names_another_engine, $languages);
             cases!($(#[$attribute])* choose::a_stored_response_stays_with_its_engine, $languages);
             cases!($(#[$attribute])* choose::an_outage_delays_few_requests, $languages);
@@ -33,6 +43,7 @@ macro_rules! cases {
             cases!($(#[$attribute])* choose::stalled_progress_delays_no_request, $languages);
             cases!($(#[$attribute])* choose::the_allowed_engines_serve_with_an_old_node, $languages);
             cases!($(#[$attribute])* choose::the_allowed_engines_serve_without_any_node, $languages);
+            cases!($(#[$attribute])* choose::the_fallback_spreads_the_requests_of_each_model, $languages);
             cases!($(#[$attribute])* choose::the_known_engines_serve_while_no_node_answers, $languages);
             cases!($(#[$attribute])* events::a_copy_is_exact_after_a_wipe, $languages);
             cases!($(#[$attribute])* events::a_wipe_before_the_first_event_is_a_gap, $languages);
@@ -48,11 +59,18 @@ macro_rules! cases {
             cases!($(#[$attribute])* faults::an_unreachable_cluster_gives_an_error_in_time, $languages);
             cases!($(#[$attribute])* faults::clients_work_while_nodes_fail, $languages);
             cases!($(#[$attribute])* hashes::all_clients_compute_the_same_hashes, $languages);
+            cases!($(#[$attribute])* names::an_empty_list_allows_no_engine, $languages);
+            cases!($(#[$attribute])* names::an_unknown_name_stands_for_its_engine, $languages);
+            cases!($(#[$attribute])* names::the_fallback_matches_names_like_the_nodes, $languages);
             cases!($(#[$attribute])* reporters::a_replaced_reporter_stops, $languages);
             cases!($(#[$attribute])* reporters::dropped_entries_return_with_the_next_block, $languages);
             cases!($(#[$attribute])* reporters::heartbeats_keep_an_idle_engine_active, $languages);
             cases!($(#[$attribute])* reporters::lookups_omit_evicted_blocks_and_closed_engines, $languages);
             cases!($(#[$attribute])* reporters::the_cache_is_resent_after_a_wipe, $languages);
+            cases!($(#[$attribute])* timeouts::a_request_without_a_fallback_asks_the_nodes_during_an_outage, $languages);
+            cases!($(#[$attribute])* timeouts::an_overload_is_no_outage, $languages);
+            cases!($(#[$attribute])* timeouts::the_calls_of_a_choice_share_its_timeout, $languages);
+            cases!($(#[$attribute])* timeouts::the_default_timeouts_are_equal, $languages);
         }
     };
     ($(#[$attribute:meta])* $file:ident::$case:ident, $languages:expr) => {

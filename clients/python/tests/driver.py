@@ -25,13 +25,15 @@ class Driver:
         threading.Thread(target=self.loop.run_forever, daemon=True).start()
         self.is_async = sys.argv[1:] == ["asyncio"]
         client = prefixd.AsyncClient if self.is_async else prefixd.Client
-        self.client: Any = client(settings["servers"], tenant=settings["tenant"], hash_scheme=settings["hash_scheme"], lookup_timeout=5)
+        timeouts: dict[str, Any] = {"lookup_timeout": settings["lookup_timeout_ms"] / 1000} if settings.get("lookup_timeout_ms") else {}
+        self.client: Any = client(settings["servers"], tenant=settings["tenant"], hash_scheme=settings["hash_scheme"], **timeouts)
         self.model: str = settings["model"]
         self.block_tokens: int = settings["block_tokens"]
         self.reporters: dict[str, Any] = {}
         self.events: Any = None
         # Open requests. Operations apply to the last one.
         self.requests: list[Any] = []
+        self.background_choice: Any = None
 
     def hashes(self, tokens: list[int], adapter: str = "") -> dict[str, Any]:
         # The adapter is no part of the hashes.
@@ -91,9 +93,22 @@ class Driver:
         events = [self._result(anext(self.events) if self.is_async else next(self.events)) for _ in range(count)]
         return {"events": [[event.type.name, event.replica_id, event.prefix_hash.hex()] for event in events]}
 
-    def choose(self, path: str, body: str, engines: list[str]) -> dict[str, Any]:
-        self.requests.append(self._in_loop(lambda: self.client.choose(body, path, engines=engines)))
+    def choose(self, path: str, body: str, **names: list[str]) -> dict[str, Any]:
+        self.requests.append(self._in_loop(lambda: self.client.choose(body, path, **names)))
         return self._describe()
+
+    def start_choose(self, path: str, body: str) -> dict[str, Any]:
+        """Only for asyncio. `test_choose.py` interrupts the other client."""
+
+        async def choose() -> None:
+            await self.client.choose(body, path)
+
+        self.background_choice = asyncio.run_coroutine_threadsafe(choose(), self.loop)
+        return {"ok": True}
+
+    def interrupt(self) -> dict[str, Any]:
+        self.background_choice.cancel()
+        return {"ok": True}
 
     def first_token(self) -> dict[str, Any]:
         self._in_loop(self.requests[-1].first_token)
@@ -102,6 +117,10 @@ class Driver:
     def retry(self, status: int) -> dict[str, Any]:
         self._result(self.requests[-1].retry(status))
         return self._describe()
+
+    def fail(self, status: int) -> dict[str, Any]:
+        self._in_loop(lambda: self.requests.pop().fail(status))
+        return {"ok": True}
 
     def complete(self) -> dict[str, Any]:
         self._in_loop(self.requests.pop().complete)
@@ -114,7 +133,7 @@ class Driver:
     def _describe(self) -> dict[str, Any]:
         request = self.requests[-1]
         if request.engine is None:
-            return {"engine": None}
+            return {"engine": None, "reason": request.reason}
         names = ("engine", "url", "headers", "is_exact", "reason")
         return {name: getattr(request, name) for name in names} | {"tokens": [request.prompt_tokens, request.cached_tokens]}
 
@@ -154,6 +173,9 @@ def answers(lines: Iterator[str]) -> Iterator[dict[str, Any]]:
         "events": driver.wait_for_events,
         "start_events": driver.start_events,
         "choose": driver.choose,
+        "start_choose": driver.start_choose,
+        "interrupt": driver.interrupt,
+        "fail": driver.fail,
         "first_token": driver.first_token,
         "retry": driver.retry,
         "complete": driver.complete,

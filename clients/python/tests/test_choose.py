@@ -1,6 +1,7 @@
 """`choose` of both clients, against nodes that the tests script."""
 
 import asyncio
+import signal
 import threading
 import time
 from collections import Counter
@@ -14,7 +15,7 @@ import pytest
 from google.protobuf.message import Message
 
 import prefixd
-from prefixd import _choices, _progress
+from prefixd import _choices, _failures, _progress
 from prefixd._proto import gateway_pb2 as pb
 from tests.conftest import Node, result, wait_until_choosable
 from tests.fake_node import FakeNode
@@ -126,7 +127,7 @@ async def test_overlapping_attempts_share_an_id(connect: Callable[..., Any], fak
 
 async def test_a_failed_engine_is_avoided_for_a_while(client: Any, scripted: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     now = [time.monotonic()]
-    monkeypatch.setattr(_choices, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr(_failures, "time", SimpleNamespace(monotonic=lambda: now[0]))
     async with choose(client, BODY, CHAT) as request:
         assert await result(request.retry(500))
         assert await result(request.retry(429))
@@ -171,12 +172,38 @@ async def test_a_response_id_ends_the_delay_of_its_batch(client: Any, scripted: 
     await until(lambda: "resp_1" in [report.response_id for report in progress(scripted)])
 
 
-@pytest.mark.parametrize(("status", "following"), [(500, "b"), (502, "c"), (0, "c")])
-async def test_only_the_first_engine_is_avoided_after_a_500(client: Any, status: int, following: str) -> None:
-    async with choose(client, BODY, CHAT) as request:
-        assert await result(request.retry(status))
-        request.fail(status)
-    assert await engine_of(client) == following
+def test_an_interrupted_choice_is_cancelled(fake_node: Callable[..., FakeNode]) -> None:
+    def interrupt(request: Any, context: object) -> Message:
+        if isinstance(request, pb.ChooseRequest):
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+            node.released.wait()
+        return first_engine(request, context)
+
+    node = fake_node(answer=interrupt)
+    # A background job of a shell ignores the signal.
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with prefixd.Client(node.address, lookup_timeout=30, timeout=30) as client, pytest.raises(KeyboardInterrupt):
+            client.choose(BODY, CHAT)
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    assert progress(node) == [pb.Progress(request_id=choices(node)[0].request_id, event=pb.Progress.CANCELLED)]
+
+
+async def test_the_fallback_keeps_few_choosers(client: Any, scripted: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_choices, "_MAX_MODELS", 2)
+    await engine_of(client)
+    scripted.code = grpc.StatusCode.UNIMPLEMENTED
+    for model in "uvwxyz":
+        await engine_of(client, model=model, engines=["x:1"])
+    assert len(client._choices._choosers) == 2
+    assert await engine_of(client) is not None
+
+
+async def test_an_empty_list_of_endpoints_allows_none(unused_address: str) -> None:
+    async with prefixd.AsyncRouteClient(f"http://{unused_address}") as router:
+        for endpoints in ([], [""], iter(())):
+            assert await router.choose_engine({"model": "m"}, endpoints=endpoints) == prefixd.EngineChoice(reason="none_allowed")
 
 
 async def test_a_stored_response_stays_with_its_engine(client: Any, scripted: FakeNode) -> None:
@@ -306,9 +333,9 @@ async def test_requests_do_not_wait_during_an_outage(
     assert (await result(client.choose(BODY, CHAT, engines=["x:1"]))).url == "http://x:1"
     scripted.code = None
     object.__setattr__(client._config, "lookup_timeout", 10)
-    assert isinstance((await result(client.choose(BODY, CHAT))).error, prefixd.UnavailableError)
+    assert isinstance((await result(client.choose(BODY, CHAT, engines=["x:1"]))).error, prefixd.UnavailableError)
     now[0] += 2
-    assert [(await result(client.choose(BODY, CHAT))).reason for _ in range(2)] == ["r", "r"]
+    assert [(await result(client.choose(BODY, CHAT, engines=["x:1"]))).reason for _ in range(2)] == ["r", "r"]
 
 
 async def test_a_first_body_that_is_too_large_gets_an_engine(connect: Callable[..., Any], node: Node) -> None:

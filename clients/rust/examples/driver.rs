@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::num::NonZeroUsize;
 use std::time::Duration;
+use tokio::task::JoinHandle;
 
 /// Nodes that were frozen need a while until they accept reports.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -22,6 +23,7 @@ struct Settings {
     model: String,
     hash_scheme: String,
     block_tokens: NonZeroUsize,
+    lookup_timeout_ms: Option<u64>,
 }
 
 #[derive(Deserialize)]
@@ -38,11 +40,23 @@ enum Operation {
     State,
     StartEvents { listing: Option<bool> },
     Events { count: usize },
-    Choose { path: String, body: String, engines: Vec<String> },
+    Choose(Choose),
+    StartChoose(Choose),
+    Interrupt,
     FirstToken,
     Retry { status: u16 },
+    Fail { status: u16 },
     Complete,
     Cancel,
+}
+
+#[derive(Deserialize)]
+struct Choose {
+    path: String,
+    body: String,
+    engines: Option<Vec<String>>,
+    #[serde(default)]
+    exclude: Vec<String>,
 }
 
 struct Driver {
@@ -52,14 +66,23 @@ struct Driver {
     events: Option<ClientStream<pb::StreamEventsRequest>>,
     /// Open requests. Operations apply to the last one.
     requests: Vec<ChosenRequest>,
+    background_choice: Option<JoinHandle<ChosenRequest>>,
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let mut lines = std::io::stdin().lines();
     let settings: Settings = serde_json::from_str(&lines.next().ok_or("no settings")??)?;
-    let client = Client::new(ClientConfig::new(&settings.servers))?;
-    let mut driver = Driver { settings, client, reporters: BTreeMap::new(), events: None, requests: Vec::new() };
+    let lookup_deadline = settings.lookup_timeout_ms.map(Duration::from_millis);
+    let client = Client::new(ClientConfig { lookup_deadline, ..ClientConfig::new(&settings.servers) })?;
+    let mut driver = Driver {
+        settings,
+        client,
+        reporters: BTreeMap::new(),
+        events: None,
+        requests: Vec::new(),
+        background_choice: None,
+    };
     let mut answer = json!({"ok": true});
     loop {
         println!("{answer}");
@@ -126,12 +149,17 @@ impl Driver {
                 }
                 Ok(json!({"events": events}))
             }
-            Operation::Choose { path, body, engines } => {
-                let tenant_id = self.settings.tenant.clone();
-                let body = body.into();
-                let request = ChooseRequest { tenant_id, path, body, allowed_engines: engines, ..Default::default() };
-                self.requests.push(self.client.choose(request).await);
+            Operation::Choose(choose) => {
+                self.requests.push(self.choose(choose).await);
                 Ok(describe(self.request()?))
+            }
+            Operation::StartChoose(choose) => {
+                self.background_choice = Some(tokio::spawn(self.choose(choose)));
+                Ok(json!({"ok": true}))
+            }
+            Operation::Interrupt => {
+                self.background_choice.take().ok_or("there is no choice")?.abort();
+                Ok(json!({"ok": true}))
             }
             Operation::FirstToken => {
                 self.request()?.first_token();
@@ -142,6 +170,10 @@ impl Driver {
                 let has_engine = request.retry((status != 0).then_some(status)).await;
                 Ok(if has_engine { describe(request) } else { json!({"engine": null}) })
             }
+            Operation::Fail { status } => {
+                self.requests.pop().ok_or("there is no request")?.fail((status != 0).then_some(status));
+                Ok(json!({"ok": true}))
+            }
             Operation::Complete => {
                 self.requests.pop().ok_or("there is no request")?.complete();
                 Ok(json!({"ok": true}))
@@ -149,6 +181,18 @@ impl Driver {
             Operation::Cancel => {
                 self.requests.pop();
                 Ok(json!({"ok": true}))
+            }
+        }
+    }
+
+    fn choose(&self, choose: Choose) -> impl Future<Output = ChosenRequest> + use<> {
+        let Choose { path, body, engines, exclude: excluded_engines } = choose;
+        let (client, tenant_id) = (self.client.clone(), self.settings.tenant.clone());
+        let request = ChooseRequest { tenant_id, path, body: body.into(), excluded_engines, ..Default::default() };
+        async move {
+            match engines {
+                Some(engines) => client.choose_among(request, engines).await,
+                None => client.choose(request).await,
             }
         }
     }
@@ -236,7 +280,7 @@ fn kind(event: &pb::CacheEvent) -> &'static str {
 }
 
 fn describe(request: &ChosenRequest) -> Value {
-    let Some(engine) = request.engine() else { return json!({"engine": null}) };
+    let Some(engine) = request.engine() else { return json!({"engine": null, "reason": request.reason()}) };
     json!({
         "engine": engine.replica_id,
         "url": engine.url,

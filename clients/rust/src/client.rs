@@ -1,6 +1,7 @@
 //! [`Client`], and the retry loop of its calls.
 
 mod choose;
+mod choose_call;
 mod engine_reports;
 mod streams;
 
@@ -9,6 +10,7 @@ pub use streams::ClientStream;
 
 use crate::attempts::Attempts;
 use crate::error::NodeFailure;
+use crate::failures::Failures;
 use crate::fallback::Fallback;
 use crate::health::CallKind;
 use crate::nodes::{Node, NodeSet};
@@ -30,6 +32,7 @@ use tonic::{Request, Response, Status};
 pub struct Client {
     inner: Arc<NodeSet>,
     fallback: Arc<Fallback>,
+    failures: Arc<Failures>,
 }
 
 /// Response of a node.
@@ -54,7 +57,7 @@ impl Client {
     /// # Errors
     /// [`Error::NoEndpoints`], [`Error::BadEndpoint`] and [`Error::NoRuntime`].
     pub fn new(config: ClientConfig) -> Result<Self, Error> {
-        Ok(Self { inner: Arc::new(NodeSet::new(config)?), fallback: Arc::default() })
+        Ok(Self { inner: Arc::new(NodeSet::new(config)?), fallback: Arc::default(), failures: Arc::default() })
     }
 
     /// Takes over the addresses that another client has resolved, in case the names no longer resolve. Use this
@@ -71,7 +74,8 @@ impl Client {
         &self,
         request: pb::LookupRouteRequest,
     ) -> Result<ClientResponse<pb::LookupRouteResponse>, Error> {
-        self.call_preferring(CallKind::Read, None, |node, timeout, is_repeat| {
+        let deadline = Instant::now() + self.inner.config.lookup_timeout();
+        self.call_until(CallKind::Read, deadline, None, |node, timeout, is_repeat| {
             let mut stub = node.stub.clone();
             let mut request = self.request_with_timeout(request.clone(), timeout);
             // The nodes would count each attempt as a request.
@@ -139,14 +143,17 @@ impl Client {
         F: Fn(&Node, Duration) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        self.call_preferring(kind, None, |node, timeout, _| attempt_on(node, timeout)).await
+        let config = &self.inner.config;
+        let timeout = if kind == CallKind::Read { config.read_deadline } else { config.write_deadline };
+        self.call_until(kind, Instant::now() + timeout, None, |node, timeout, _| attempt_on(node, timeout)).await
     }
 
-    /// Like [`Client::call`], but begins with the node `preferred` if that is healthy. `attempt_on` also gets
-    /// [`Attempts::is_repeat`].
-    async fn call_preferring<T, F, Fut>(
+    /// Like [`Client::call`], but with its own deadline, and begins with the node `preferred` if that is healthy.
+    /// `attempt_on` also gets [`Attempts::is_repeat`].
+    async fn call_until<T, F, Fut>(
         &self,
         kind: CallKind,
+        deadline: Instant,
         preferred: Option<usize>,
         attempt_on: F,
     ) -> Result<ClientResponse<T>, Error>
@@ -155,9 +162,7 @@ impl Client {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let config = &self.inner.config;
-        let timeout = if kind == CallKind::Read { config.read_deadline } else { config.write_deadline };
         let started = Instant::now();
-        let deadline = started + timeout;
         let mut attempts = Attempts::new(self.inner.health(kind), preferred, started, deadline, config.attempts_max);
         let mut running = FuturesUnordered::new();
         let mut called: BTreeMap<usize, Arc<Node>> = BTreeMap::new();

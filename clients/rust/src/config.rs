@@ -4,6 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
+const LOOKUP_DEADLINE: Duration = Duration::from_millis(500);
+const READ_DEADLINE: Duration = Duration::from_secs(2);
+
 /// Configuration of a [`Client`](crate::Client).
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
@@ -13,7 +16,10 @@ pub struct ClientConfig {
     /// True if each address of a name is a node. Otherwise a name is one node, at the first address that accepts a
     /// connection.
     pub expands_names: bool,
-    /// Timeout of a read (`choose`, `lookup`, `cache_state`, `heartbeat`) with all attempts.
+    /// Timeout of `choose` and `lookup` with all attempts. `None` stands for 0.5 s, or for `read_deadline` if that
+    /// differs from its default.
+    pub lookup_deadline: Option<Duration>,
+    /// Timeout of another read (`cache_state`, `heartbeat`) with all attempts.
     pub read_deadline: Duration,
     /// Timeout of a write (`report`, `publish`, `register`, `report_changes`) with all attempts.
     pub write_deadline: Duration,
@@ -49,7 +55,8 @@ impl ClientConfig {
         Self {
             endpoints: endpoints.into_iter().map(|endpoint| endpoint.into().trim().to_owned()).collect(),
             expands_names: true,
-            read_deadline: Duration::from_secs(2),
+            lookup_deadline: None,
+            read_deadline: READ_DEADLINE,
             write_deadline: Duration::from_secs(15),
             connect_timeout: Duration::from_secs(1),
             attempts_max: 100,
@@ -70,5 +77,11 @@ impl ClientConfig {
         value.set_sensitive(true);
         self.authorization = Some(value);
         Some(self)
+    }
+
+    /// Returns the timeout of `choose` and `lookup`.
+    pub(crate) fn lookup_timeout(&self) -> Duration {
+        let default = if self.read_deadline == READ_DEADLINE { LOOKUP_DEADLINE } else { self.read_deadline };
+        self.lookup_deadline.unwrap_or(default)
     }
 }

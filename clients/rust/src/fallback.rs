@@ -1,24 +1,23 @@
 //! What a client remembers between choices, and its own choice of an engine when the nodes make none. It does no IO.
 //! The rules are in `docs/index/client-failover.md`.
 
+use crate::names::{Names, allowed_engines};
 use crate::{EngineChooser, InFlightRequest, body};
 use prefixd_api::gateway::{ChooseRequest, ChooseResponse, Engine};
 use prefixd_api::inferencecache::{LookupRouteResponse, ReplicaScore};
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Code;
 
-/// Time for which all requests avoid an engine that has failed.
-const FAILURE_MEMORY: Duration = Duration::from_secs(10);
 /// Time for which requests skip the nodes after none of them has answered.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 /// Time after their last listing for which engines serve although the nodes know none. An emptied cluster learns them
 /// again.
 const EMPTY_CLUSTER_GRACE: Duration = Duration::from_secs(60);
-/// Most models whose engines are remembered.
+/// Most models with known engines, and most models with a chooser.
 const MAX_MODELS: usize = 1_024;
 /// Matched tokens of a conversation's usual engine. With 2, the chooser leaves it at about twice the others' load.
 const AFFINITY_TOKENS: i32 = 2;
@@ -38,7 +37,7 @@ impl ModelKey {
     }
 }
 
-/// The known engines, the failed engines, and whether the nodes answer.
+/// The known engines, the requests of the fallback, and whether the nodes answer.
 #[derive(Default)]
 pub(crate) struct Fallback {
     state: Mutex<State>,
@@ -47,10 +46,8 @@ pub(crate) struct Fallback {
 #[derive(Default)]
 struct State {
     models: HashMap<ModelKey, KnownEngines>,
-    /// Chooser for the requests whose model has no known engines.
-    chooser: EngineChooser,
-    /// Time of the latest failure, by tenant and replica id.
-    failures: HashMap<(String, String), Instant>,
+    /// By the hash of the model's key. Users can name any model, which must not displace the known engines.
+    choosers: HashMap<u64, EngineChooser>,
     /// Set while no node answers: the time at which the next request tries them.
     next_probe: Option<Instant>,
     logged_errors: HashSet<Code>,
@@ -58,13 +55,26 @@ struct State {
 
 struct KnownEngines {
     version: u64,
-    engines: Vec<Engine>,
-    chooser: EngineChooser,
+    engines: Arc<[Engine]>,
     used_at: Instant,
     /// Time of the last answer that had this list or its version.
     listed_at: Instant,
     /// Id of the node that has asked for the next call.
     preferred_node: Option<usize>,
+}
+
+impl State {
+    /// Returns the chooser of a model. Beyond the limit, it replaces that of any other model.
+    fn chooser(&mut self, key: &ModelKey) -> &EngineChooser {
+        let hash = self.choosers.hasher().hash_one(key);
+        if self.choosers.len() >= MAX_MODELS
+            && !self.choosers.contains_key(&hash)
+            && let Some(other) = self.choosers.keys().next().copied()
+        {
+            self.choosers.remove(&other);
+        }
+        self.choosers.entry(hash).or_default()
+    }
 }
 
 impl Fallback {
@@ -74,6 +84,11 @@ impl Fallback {
         let Some(known) = state.models.get_mut(key) else { return 0 };
         known.used_at = now;
         known.version
+    }
+
+    /// Returns the known engines of a model.
+    pub(crate) fn engines(&self, key: &ModelKey) -> Arc<[Engine]> {
+        self.lock().models.get(key).map(|known| Arc::clone(&known.engines)).unwrap_or_default()
     }
 
     /// Records the answer of a node, and takes, confirms or forgets the model's engines.
@@ -90,17 +105,16 @@ impl Fallback {
             }
             return;
         }
-        let chooser = state.models.remove(key).map(|known| known.chooser).unwrap_or_default();
+        state.models.remove(key);
         if state.models.len() >= MAX_MODELS
             && let Some(oldest) = state.models.iter().min_by_key(|(_, known)| known.used_at).map(|(key, _)| key.clone())
         {
             state.models.remove(&oldest);
         }
-        let engines = std::mem::take(&mut response.engines);
+        let engines = std::mem::take(&mut response.engines).into();
         let known = KnownEngines {
             version: response.engines_version,
             engines,
-            chooser,
             used_at: now,
             listed_at: now,
             preferred_node: None,
@@ -138,40 +152,36 @@ impl Fallback {
         false
     }
 
-    pub(crate) fn record_engine_failure(&self, tenant: &str, replica_id: &str, now: Instant) {
-        self.lock().failures.insert((tenant.to_owned(), replica_id.to_owned()), now);
-    }
-
-    /// Returns the engines of a tenant that have failed recently.
-    pub(crate) fn failed_engines(&self, tenant: &str, now: Instant) -> Vec<String> {
-        let mut state = self.lock();
-        state.failures.retain(|_, failed_at| now < *failed_at + FAILURE_MEMORY);
-        let of_tenant = state.failures.keys().filter(|(failed_tenant, _)| failed_tenant == tenant);
-        of_tenant.map(|(_, replica_id)| replica_id.clone()).collect()
-    }
-
-    /// Chooses among the known engines, or else among the request's allowed engines. An engine in `failed` is chosen
-    /// only if no other is left.
+    /// Chooses among the known engines, or else among the request's allowed engines. An avoided engine is chosen only
+    /// if no other is left.
     pub(crate) fn choose(
         &self,
         key: &ModelKey,
         request: &ChooseRequest,
-        failed: &[String],
+        avoided: &[String],
     ) -> Option<(Engine, InFlightRequest)> {
-        let conversation = body::conversation_start(&request.body).map(stable_hash);
-        let state = self.lock();
-        let known = state.models.get(key);
-        let mut engines = allowed_engines(known.map_or(&[], |known| &known.engines), &request.allowed_engines);
-        engines.retain(|engine| !is_listed(engine, &request.excluded_engines));
-        if engines.iter().any(|engine| !is_listed(engine, failed)) {
-            engines.retain(|engine| !is_listed(engine, failed));
+        let known = self.engines(key);
+        let (listed, unlisted) = allowed_engines(&known, &request.allowed_engines);
+        let mut engines = if listed.is_empty() { unlisted.iter().collect() } else { listed };
+        let (excluded, avoided) = (Names::new(&request.excluded_engines), Names::new(avoided));
+        engines.retain(|engine| !excluded.excludes(engine));
+        if engines.iter().any(|engine| !avoided.excludes(engine)) {
+            engines.retain(|engine| !avoided.excludes(engine));
         }
-        let chooser = known.map_or(&state.chooser, |known| &known.chooser);
-        chooser.set_engines(engines.iter().map(|engine| &engine.replica_id));
+        if engines.is_empty() {
+            return None;
+        }
+        // The chooser forgets an idle engine that a request may not use, and takes the first of its new engines.
+        let first = rand::random_range(0..engines.len());
+        engines.rotate_left(first);
+        let conversation = body::conversation_start(&request.body).map(stable_hash);
         let affinity = conversation.and_then(|conversation| affinity(conversation, &engines));
+        let mut state = self.lock();
+        let chooser = state.chooser(key);
+        chooser.set_engines(engines.iter().map(|engine| &engine.replica_id));
         let in_flight = chooser.choose(&request.token_ids, affinity.as_ref(), &[])?;
         let engine = engines.into_iter().find(|engine| engine.replica_id == in_flight.engine())?;
-        Some((engine, in_flight))
+        Some((engine.clone(), in_flight))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -179,41 +189,8 @@ impl Fallback {
     }
 }
 
-/// Returns the known engines that are allowed. If there are none, the allowed names themselves are the engines.
-fn allowed_engines(known: &[Engine], allowed: &[String]) -> Vec<Engine> {
-    let mut engines = known.to_vec();
-    engines.retain(|engine| allowed.is_empty() || is_listed(engine, allowed));
-    if engines.is_empty() {
-        for name in allowed {
-            engines.push(Engine { replica_id: name.clone(), url: url_of_name(name), ..Default::default() });
-        }
-    }
-    engines
-}
-
-/// Returns the URL of an engine that is named by a URL or as HOST:PORT; empty for any other name.
-fn url_of_name(name: &str) -> String {
-    if name.contains("://") {
-        return name.trim_end_matches('/').to_owned();
-    }
-    let has_port = name.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    if has_port { format!("http://{name}") } else { String::new() }
-}
-
-/// Returns true if one of the names is the engine's replica id, URL or HOST:PORT.
-fn is_listed(engine: &Engine, names: &[String]) -> bool {
-    let address = host_and_port(&engine.url);
-    names.iter().any(|name| *name == engine.replica_id || (!address.is_empty() && host_and_port(name) == address))
-}
-
-fn host_and_port(url: &str) -> &str {
-    // A replica id such as HOST:PORT/1 names one rank of an engine, so only a URL loses its path.
-    let Some((_, rest)) = url.split_once("://") else { return url };
-    rest.split_once('/').map_or(rest, |(address, _)| address)
-}
-
 /// Returns a lookup that favors one engine for a conversation, by rendezvous hashing.
-fn affinity(conversation: u64, engines: &[Engine]) -> Option<LookupRouteResponse> {
+fn affinity(conversation: u64, engines: &[&Engine]) -> Option<LookupRouteResponse> {
     let engine = engines.iter().max_by_key(|engine| stable_hash((conversation, &engine.replica_id)))?;
     let score =
         ReplicaScore { replica_id: engine.replica_id.clone(), matched_tokens: AFFINITY_TOKENS, ..Default::default() };

@@ -110,6 +110,8 @@ impl Target {
             config.read_deadline = timeout;
             config.write_deadline = timeout;
         }
+        // No request waits for the lookup of a command.
+        config.lookup_deadline = Some(config.read_deadline);
         if let Some(ca) = FlagFile::optional("tls-ca", self.tls_ca.as_ref()) {
             let cert = FlagFile::optional("tls-cert", self.tls_cert.as_ref());
             let key = FlagFile::optional("tls-key", self.tls_key.as_ref());

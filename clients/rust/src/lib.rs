@@ -9,10 +9,12 @@ mod client;
 mod config;
 mod dropped_entries;
 mod error;
+mod failures;
 mod fallback;
 #[cfg(feature = "flags")]
 pub mod flags;
 mod health;
+mod names;
 mod nodes;
 mod progress;
 mod reporter;

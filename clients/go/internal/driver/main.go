@@ -12,6 +12,7 @@ import (
 	"maps"
 	"os"
 	"slices"
+	"time"
 
 	prefixd "prefixd.invalid/client"
 	"prefixd.invalid/client/gatewaypb"
@@ -24,6 +25,8 @@ type settings struct {
 	Model       string   `json:"model"`
 	HashScheme  string   `json:"hash_scheme"`
 	BlockTokens int      `json:"block_tokens"`
+	// LookupTimeoutMs is 0 for the default.
+	LookupTimeoutMs int `json:"lookup_timeout_ms"`
 }
 
 type operation struct {
@@ -36,6 +39,7 @@ type operation struct {
 	Path      string   `json:"path"`
 	Body      string   `json:"body"`
 	Engines   []string `json:"engines"`
+	Exclude   []string `json:"exclude"`
 	Status    int      `json:"status"`
 }
 
@@ -48,6 +52,8 @@ type driver struct {
 	events    *prefixd.Stream[inferencecache.CacheEvent]
 	// requests are open. Operations apply to the last one.
 	requests []*prefixd.ChosenRequest
+	// interrupt cancels the choice that runs in the background, and waits for its end.
+	interrupt func()
 }
 
 func main() {
@@ -57,7 +63,7 @@ func main() {
 	if err := lines.Decode(&driver.settings); err != nil {
 		log.Fatal(err)
 	}
-	client, err := prefixd.New(prefixd.Config{Servers: driver.Servers})
+	client, err := prefixd.New(prefixd.Config{Servers: driver.Servers, LookupTimeout: time.Duration(driver.LookupTimeoutMs) * time.Millisecond})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -117,15 +123,35 @@ func (d *driver) run(ctx context.Context, operation operation) (answer, error) {
 	case "events":
 		return d.receiveEvents(ctx, operation.Count)
 	case "choose":
-		request := d.client.Choose(ctx, &gatewaypb.ChooseRequest{
-			TenantId: d.Tenant, Path: operation.Path, Body: []byte(operation.Body), AllowedEngines: operation.Engines,
-		})
+		request := d.choose(ctx, operation)
 		d.requests = append(d.requests, request)
 		return describe(request), nil
-	case "first_token", "retry", "complete", "cancel":
+	case "start_choose":
+		ctx, cancel := context.WithCancel(ctx)
+		chosen := make(chan *prefixd.ChosenRequest)
+		go func() { chosen <- d.choose(ctx, operation) }()
+		d.interrupt = func() {
+			cancel()
+			(<-chosen).Close()
+		}
+		return answer{"ok": true}, nil
+	case "interrupt":
+		d.interrupt()
+		return answer{"ok": true}, nil
+	case "first_token", "retry", "fail", "complete", "cancel":
 		return d.advance(ctx, operation), nil
 	}
 	return nil, fmt.Errorf("unknown operation %q", operation.Op)
+}
+
+func (d *driver) choose(ctx context.Context, operation operation) *prefixd.ChosenRequest {
+	return d.client.Choose(ctx, &gatewaypb.ChooseRequest{
+		TenantId:        d.Tenant,
+		Path:            operation.Path,
+		Body:            []byte(operation.Body),
+		AllowedEngines:  operation.Engines,
+		ExcludedEngines: operation.Exclude,
+	})
 }
 
 // advance reports the progress of the last open request.
@@ -140,6 +166,9 @@ func (d *driver) advance(ctx context.Context, operation operation) answer {
 			return answer{"engine": nil}
 		}
 		return describe(request)
+	case "fail":
+		request.Fail(operation.Status)
+		d.requests = d.requests[:last]
 	case "complete":
 		request.Complete()
 		fallthrough
@@ -152,7 +181,7 @@ func (d *driver) advance(ctx context.Context, operation operation) answer {
 
 func describe(request *prefixd.ChosenRequest) answer {
 	if request.Engine == nil {
-		return answer{"engine": nil}
+		return answer{"engine": nil, "reason": request.Reason}
 	}
 	headers := map[string]string{}
 	maps.Copy(headers, request.Engine.Headers)

@@ -81,7 +81,7 @@ class AsyncClient:
         token_ids: Sequence[int] = (),
         model: str = "",
         cache_salt: str = "",
-        engines: Iterable[str] = (),
+        engines: Iterable[str] | None = None,
         exclude: Iterable[str] = (),
         pool: str = "",
         tenant: str | None = None,
@@ -97,7 +97,8 @@ class AsyncClient:
             token_ids: Token ids of the prompt, in place of a body. They need `model`.
             model: Model or adapter. With a body, it replaces the model that the body names.
             cache_salt: Cache salt of `token_ids`.
-            engines: If given, the only engines that may be chosen. Each is a replica id, a URL or HOST:PORT.
+            engines: If given, the only engines that may be chosen. Each is a replica id, a URL or HOST:PORT. An empty
+                list allows none.
             exclude: Engines that must not be chosen, named in the same ways.
             pool: Pool of the nodes' `--engines`, if it isn't the default pool.
             tenant: Tenant of the request, if it isn't that of the client.
@@ -121,7 +122,11 @@ class AsyncClient:
             # Prompts come from users, and it is the engine that rejects invalid token ids.
             call.ClearField("token_ids")
         request = AsyncChosenRequest(self._cluster, self._choices, self._progress, call, exclude)
-        await request._choose()
+        if engines is None or call.allowed_engines:
+            await request._choose()
+        else:
+            # The nodes would take the empty list for no limit.
+            request.reason = "none_allowed"
         return request
 
     async def list_engines(self, model: str, *, tenant: str | None = None) -> list[Engine]:

@@ -12,10 +12,12 @@ from prefixd import _messages
 from prefixd._choices import Choices, drop_body
 from prefixd._chooser import InFlightRequest
 from prefixd._cluster import AsyncCluster
+from prefixd._failures import RequestFailures
 from prefixd._nodes import Target
 from prefixd._progress import AsyncProgress, Ticket
 from prefixd._proto import gateway_pb2 as pb
-from prefixd.errors import PrefixdError, RefusedError
+from prefixd._retry import Attempts
+from prefixd.errors import PrefixdError, RefusedError, UnavailableError
 from prefixd.results import Engine
 
 _LOG = logging.getLogger("prefixd")
@@ -24,8 +26,6 @@ _MAX_BODY_BYTES = 64 << 20
 """A larger body isn't sent. The nodes refuse what exceeds their --max-message-bytes."""
 _FINAL_REASONS = ("none_allowed", "unknown_model", "unknown_pool")
 """With these reasons, the nodes have ruled out all engines, so the client doesn't fall back."""
-_UNREACHABLE_STATUSES = (0, 502, 503, 504)
-"""These are faults of the engine. Any other 5xx may be caused by the request."""
 
 
 class AsyncChosenRequest:
@@ -59,7 +59,7 @@ class AsyncChosenRequest:
         self._progress = progress
         self._call = call
         self._excluded = list(excluded)
-        self._is_retry = False
+        self._failures = RequestFailures(choices.failures, call.tenant_id)
         self._has_first_token = False
         # While the request is open, one of these two counts it.
         self._ticket: Ticket | None = None
@@ -73,11 +73,14 @@ class AsyncChosenRequest:
 
     def first_token(self) -> None:
         """Reports that the first token of a streamed response has arrived. Further calls do nothing."""
+        if self._has_first_token or not self._is_open():
+            return
+        self._has_first_token = True
+        self._failures.record_success()
         if self._in_flight is not None:
             self._in_flight.first_token()
-        if self._ticket is not None and not self._has_first_token:
+        if self._ticket is not None:
             self._report(self._ticket, pb.Progress.FIRST_TOKEN)
-        self._has_first_token = True
 
     def complete(self) -> None:
         """Reports that the engine has sent the whole response."""
@@ -88,17 +91,15 @@ class AsyncChosenRequest:
         self._end(pb.Progress.CANCELLED)
 
     def fail(self, status: int = 0) -> None:
-        """Reports that the engine has failed. Without a status, or after 5xx, all requests avoid the engine for 10 seconds.
+        """Reports that the engine has failed. Without a status, or after 5xx, other requests avoid the engine for 10 seconds.
 
-        After a retry, the only 5xx with this effect are 502, 503 and 504, because the request itself may cause the others.
+        They avoid at most half of the engines, and none for a status that a retry gets too.
 
         Args:
             status: HTTP status of the engine's response; 0 if there is none.
         """
-        is_open = self._ticket is not None or self._in_flight is not None
-        is_engine_fault = status in _UNREACHABLE_STATUSES or (status >= 500 and not self._is_retry)
-        if self.engine is not None and is_open and is_engine_fault:
-            self._choices.avoid(self._call.tenant_id, self.engine)
+        if self.engine is not None and self._is_open():
+            self._failures.record(Engine(self.engine, self.url), status)
         self._end(pb.Progress.FAILED, status)
 
     async def retry(self, status: int = 0) -> bool:
@@ -106,82 +107,111 @@ class AsyncChosenRequest:
         self.fail(status)
         if self.engine is None:
             return False
-        self._excluded.append(self.engine)
-        self._is_retry = True
+        if self.engine not in self._failures.engines():
+            # The attempt has ended in another way.
+            self._excluded.append(self.engine)
         await self._choose()
         return self.engine is not None
 
     async def _choose(self) -> None:
-        """Asks the nodes for an engine, and otherwise chooses among the last known engines."""
+        """Chooses the engine of the next attempt. If it is interrupted, the request has no engine and is no load."""
+        self.engine, self.url, self.headers = None, "", {}
         self._has_first_token = False
         self.response_id = ""
-        avoided = [engine for engine in self._choices.avoided(self._call.tenant_id) if engine not in self._excluded]
-        response = await self._ask_nodes(avoided)
-        if avoided and self._ticket is None and self.error is None:
+        try:
+            await self._choose_engine()
+        except BaseException:
+            self.cancel()
+            self.engine, self.url, self.headers = None, "", {}
+            raise
+
+    async def _choose_engine(self) -> None:
+        """Asks the nodes for an engine, and otherwise chooses among the last known engines. All calls share one deadline."""
+        timeout_s = self._cluster.config.lookup_timeout
+        deadline = time.monotonic() + timeout_s
+        avoided = self._choices.avoided(self._call, self._excluded, self._failures)
+        self.error = self._choices.outage(timeout_s)
+        if self.error is not None and self._fall_back(avoided):
+            return
+        is_outage = await self._ask_nodes(avoided, deadline)
+        # A later call has less time, so its failure says nothing about the nodes.
+        self._choices.record_call(self.error if is_outage else None)
+        if avoided and self.engine is None and self.error is None:
             # Only an avoided engine may be left, such as the one that has a stored response.
-            response = await self._ask_nodes([])
-        self.prompt_tokens = response.prompt_tokens
-        self.cached_tokens = response.cached_tokens
-        self.is_exact = response.is_exact
-        self.reason = response.reason
-        if self._ticket is not None:
-            self._use(_messages.engine(response.engine))
-        elif self.reason not in _FINAL_REASONS and (fallback := self._choices.fall_back(self._call, self._excluded)) is not None:
-            self._use(fallback.engine)
-            self._in_flight = fallback.in_flight
-            self.prompt_tokens, self.cached_tokens, self.is_exact, self.reason = fallback.prompt_tokens, 0, False, "fallback"
-        elif self._is_body_too_large():
+            await self._ask_nodes([], deadline)
+        if self.engine is None and self.reason not in _FINAL_REASONS and not self._fall_back(avoided) and self._is_body_too_large():
             # No engine is known, and the nodes can name one without the prompt.
             drop_body(self._call)
-            await self._choose()
-        else:
-            self.engine, self.url, self.headers = None, "", {}
+            await self._ask_nodes(avoided, deadline)
 
-    async def _ask_nodes(self, avoided: list[str]) -> pb.ChooseResponse:
-        """Calls `Choose`, and opens the ticket if the response has an engine."""
-        call = self._call
-        call.request_id = secrets.randbits(64) or 1
-        call.excluded_engines[:] = [*self._excluded, *avoided]
-        known = self._choices.known_model(call)
-        call.known_engines_version = known.version
+    def _fall_back(self, avoided: list[str]) -> bool:
+        """Lets the client choose. Returns false if it knows no engine for the request."""
+        fallback = self._choices.fall_back(self._call, [*self._excluded, *self._failures.engines()], avoided)
+        if fallback is None:
+            return False
+        self._in_flight = fallback.in_flight
+        self._use(fallback.engine)
+        self.prompt_tokens, self.cached_tokens, self.is_exact, self.reason = fallback.prompt_tokens, 0, False, "fallback"
+        return True
+
+    async def _ask_nodes(self, avoided: list[str], deadline: float) -> bool:
+        """Calls `Choose`, and adopts its answer or its error. Returns true if other calls would wait for the nodes in vain too."""
+        known = self._choices.known_model(self._call)
+        attempts = self._cluster.config.attempts(_messages.CHOOSE.kind, deadline - time.monotonic(), known.preferred_node)
+        self._call.known_engines_version = known.version
+        self._call.request_id = secrets.randbits(64) or 1
+        self._call.excluded_engines[:] = [*self._excluded, *self._failures.engines(), *avoided]
         self.error = None
         try:
-            response, node = await self._call_nodes(known.preferred_node)
+            response, node = await self._call_nodes(attempts)
+            self._choices.learn(self._call, response, node, known)
         except PrefixdError as error:
             # The traceback would keep this request, and so its body, in a reference cycle.
             self.error = error.with_traceback(None)
             if time.monotonic() - self._choices.logged_at >= _REPEAT_LOG_S:
                 self._choices.logged_at = time.monotonic()
                 _LOG.warning("Choose failed, so requests go to the last known engines: %s", error)
-            return pb.ChooseResponse(reason="fallback")
-        self._choices.learn(call, response, node, known)
+            response = pb.ChooseResponse(reason="fallback")
+        self.prompt_tokens, self.cached_tokens = response.prompt_tokens, response.cached_tokens
+        self.is_exact, self.reason = response.is_exact, response.reason
         if response.HasField("engine"):
-            self._ticket = Ticket(node, call.tenant_id, call.request_id)
-            self._progress.open(self._ticket, self)
-        return response
+            self._use(_messages.engine(response.engine))
+        # Nodes that are too busy for one request may still answer another.
+        return isinstance(self.error, UnavailableError) and not attempts.has_met_overload
 
-    async def _call_nodes(self, preferred: Target | None) -> tuple[pb.ChooseResponse, Target]:
-        if len(self._call.body) > _MAX_BODY_BYTES:
+    async def _call_nodes(self, attempts: Attempts) -> tuple[pb.ChooseResponse, Target]:
+        """Returns the answer of the nodes, and opens the ticket if the answer has an engine."""
+        call = self._call
+        if len(call.body) > _MAX_BODY_BYTES:
             raise RefusedError(f"the body exceeds {_MAX_BODY_BYTES} bytes")
-        timeout_s = self._cluster.config.lookup_timeout
-        self._choices.check_outage(timeout_s)
         try:
-            answer = await self._cluster.call_any_node(_messages.CHOOSE, self._call, timeout_s, preferred)
-        except PrefixdError as error:
-            self._choices.record_call(error)
+            response, node = await self._cluster.call_any_node(_messages.CHOOSE, call, attempts)
+            if response.HasField("engine"):
+                self._ticket = Ticket(node, call.tenant_id, call.request_id)
+                self._progress.open(self._ticket, self)
+        except RefusedError:
             raise
-        self._choices.record_call(None)
-        return answer
+        except BaseException:
+            # The call has timed out or was cancelled, but a node may have chosen an engine.
+            for node in attempts.called:
+                self._progress.cancel(Ticket(node, call.tenant_id, call.request_id))
+            raise
+        return response, node
 
     def _is_body_too_large(self) -> bool:
         cause = self.error.__cause__ if self.error else None
         is_refused = isinstance(cause, grpc.RpcError) and cause.code() is grpc.StatusCode.OUT_OF_RANGE
         return len(self._call.body) > (0 if is_refused else _MAX_BODY_BYTES)
 
+    def _is_open(self) -> bool:
+        return self._ticket is not None or self._in_flight is not None
+
     def _use(self, engine: Engine) -> None:
         self.engine, self.url, self.headers = engine.replica_id, engine.url, dict(engine.headers)
 
     def _end(self, event: pb.Progress.Event, status: int = 0) -> None:
+        if event == pb.Progress.COMPLETED and self._is_open():
+            self._failures.record_success()
         ticket, self._ticket = self._ticket, None
         in_flight, self._in_flight = self._in_flight, None
         if ticket is not None:

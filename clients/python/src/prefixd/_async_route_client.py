@@ -61,19 +61,23 @@ class AsyncRouteClient:
         """Closes all connections."""
         await self._http.aclose()
 
-    async def choose_engine(self, request: Mapping[str, Any], *, endpoints: Iterable[str] = (), token_ids: bool = False) -> EngineChoice:
+    async def choose_engine(
+        self, request: Mapping[str, Any], *, endpoints: Iterable[str] | None = None, token_ids: bool = False
+    ) -> EngineChoice:
         """Returns the engine that should get a request. Never fails because of the nodes: then there is no engine, and `error` says why.
 
         Args:
             request: Body of a request for a chat or a completion.
-            endpoints: Engines that may be chosen, as host:port. Empty for all.
+            endpoints: If given, the only engines that may be chosen, as host:port. An empty list allows none.
             token_ids: Wait for the token ids of the prompt, and return them.
         """
         headers = {"content-type": "application/json"}
         if token_ids:
             headers["x-prefixd-token-ids"] = "true"
-        if allowed := ",".join(endpoints):
-            headers["x-prefixd-endpoints"] = allowed
+        if endpoints is not None:
+            headers["x-prefixd-endpoints"] = ",".join(endpoints)
+            if not headers["x-prefixd-endpoints"].strip(", "):
+                return EngineChoice(reason="none_allowed")
         try:
             headers |= bearer(self._token)
             body = json.dumps(request).encode()

@@ -1,12 +1,13 @@
-"""What a client remembers between calls of `choose`: engines, their failures, and the fallback. It does no IO."""
+"""What a client remembers between calls of `choose`: engines, outages, and the fallback. It does no IO."""
 
 import array
 import json
 import math
+import random
 import re
 import threading
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -14,18 +15,19 @@ import xxhash
 
 from prefixd import _messages
 from prefixd._chooser import EngineChooser, InFlightRequest
+from prefixd._failures import Failures, RequestFailures
+from prefixd._names import Names, allowed_engines
 from prefixd._nodes import Target
 from prefixd._proto import gateway_pb2 as pb
 from prefixd.errors import PrefixdError, UnavailableError
 from prefixd.results import CacheTier, Engine, ReplicaScore, Route
 
-_FAILURE_S = 10.0
-"""Time for which all requests avoid a failed engine."""
 _OUTAGE_PAUSE_S = 1.0
 """Time for which requests skip the nodes after none of them has answered."""
 _EMPTY_CLUSTER_S = 60.0
 """Time after their last listing for which engines serve although the nodes know none. An emptied cluster learns them again."""
 _MAX_MODELS = 1024
+"""Most models with known engines, and most models with a chooser."""
 _TOKEN_BYTES = 4
 """Estimated size of a token in a body."""
 _MAX_COMPARED_TOKENS = 65_536
@@ -63,10 +65,11 @@ class Choices:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._models: dict[tuple[str, str, str], _Model] = {}
-        self._avoided_until: dict[tuple[str, str], float] = {}
+        # By the hash of the model's key. Users can name any model, which must not displace the known engines.
+        self._choosers: dict[int, EngineChooser] = {}
         # During an outage, the time at which the next request tries the nodes, and the last error.
         self._outage: tuple[float, str] | None = None
-        self._chooser = EngineChooser()
+        self.failures = Failures()
         self.logged_at = -math.inf
         """Time of the last warning about a failed call."""
 
@@ -78,40 +81,46 @@ class Choices:
         with self._lock:
             return self._models.get((call.tenant_id, call.pool, name)) or _Model()
 
-    def avoided(self, tenant: str) -> list[str]:
-        """Returns the engines that have failed recently."""
+    def avoided(self, call: pb.ChooseRequest, excluded: Collection[str], failures: RequestFailures) -> list[str]:
+        """Returns the engines that the next attempt of a request avoids."""
+        suspects = failures.suspects()
+        if not suspects:
+            return []
+        key = _model_key(call, {} if call.model else _parse(call.body))
         with self._lock:
-            return self._avoided(tenant)
+            known = self._models.get(key, _Model()).engines
+        return failures.avoided(suspects, known, call.allowed_engines, excluded)
 
-    def check_outage(self, timeout_s: float) -> None:
-        """Raises `UnavailableError` if a request shouldn't wait for the nodes. During an outage, only one at a time does."""
+    def outage(self, timeout_s: float) -> UnavailableError | None:
+        """Returns the last error if a request shouldn't wait for the nodes. During an outage, only one at a time does."""
         with self._lock:
             if self._outage is None:
-                return
+                return None
             next_try_at, message = self._outage
             if time.monotonic() < next_try_at:
-                raise UnavailableError(message)
+                return UnavailableError(message)
             self._outage = (time.monotonic() + timeout_s, message)
+            return None
 
-    def record_call(self, error: PrefixdError | None) -> None:
-        """Begins or ends an outage."""
+    def record_call(self, outage: PrefixdError | None) -> None:
+        """Begins an outage with its error, or ends it."""
         with self._lock:
-            self._outage = (time.monotonic() + _OUTAGE_PAUSE_S, str(error)) if isinstance(error, UnavailableError) else None
+            self._outage = None if outage is None else (time.monotonic() + _OUTAGE_PAUSE_S, str(outage))
 
     def learn(self, call: pb.ChooseRequest, response: pb.ChooseResponse, node: Target, known: _Model) -> None:
         """Keeps, confirms or forgets the engines of a model. `known` has the version that the call has sent."""
         now = time.monotonic()
         preferred = node if response.prefer_this_node else None
         if response.engines:
-            key = (call.tenant_id, call.pool, _model_name(call, _parse(call.body)))
+            key = _model_key(call, _parse(call.body))
             engines = [_messages.engine(engine) for engine in response.engines]
             with self._lock:
-                self._store(key, _Model(engines, response.engines_version, now, preferred))
+                _store(self._models, key, _Model(engines, response.engines_version, now, preferred))
         elif response.engines_version != 0:
             known.listed_at = now
             known.preferred_node = preferred
         elif response.reason in ("unknown_model", "no_engine"):
-            key = (call.tenant_id, call.pool, _model_name(call, _parse(call.body)))
+            key = _model_key(call, _parse(call.body))
             with self._lock:
                 model = self._models.get(key)
                 if model is not None and (response.reason == "unknown_model" or now >= model.listed_at + _EMPTY_CLUSTER_S):
@@ -126,29 +135,23 @@ class Choices:
         with self._lock:
             old = self._models.get(key)
             if engines and (old is None or (old.version == 0 and old.engines and old.engines != engines)):
-                self._store(key, _Model(engines, 0, time.monotonic()))
+                _store(self._models, key, _Model(engines, 0, time.monotonic()))
 
     def known_engines(self, tenant: str, name: str) -> list[Engine]:
         """Returns the last known engines of a model."""
         with self._lock:
             return list(self._models.get((tenant, "", name), _Model()).engines)
 
-    def avoid(self, tenant: str, engine: str) -> None:
-        """Records the failure of an engine. An engine that fails at once has no load, and would attract all requests."""
-        with self._lock:
-            self._avoided_until[tenant, engine] = time.monotonic() + _FAILURE_S
-
-    def fall_back(self, call: pb.ChooseRequest, excluded: Collection[str]) -> Fallback | None:
-        """Chooses among the last known engines. Returns None if none is left."""
+    def fall_back(self, call: pb.ChooseRequest, excluded: Collection[str], avoided: Collection[str]) -> Fallback | None:
+        """Chooses among the last known engines, and an avoided one only if no other is left. Returns None if none is left."""
         body = _parse(call.body)
+        key = _model_key(call, body)
         tokens = _stand_in_tokens(call)
         conversation = _conversation(call, body)
         with self._lock:
-            model = self._models.get((call.tenant_id, call.pool, _model_name(call, body))) or _Model()
-            candidates = _candidates(model.engines, call.allowed_engines, excluded)
-            avoided = self._avoided(call.tenant_id)
-            working = [engine for engine in candidates if not _is_named(engine, avoided)]
-            engines = {engine.replica_id: engine for engine in working or candidates}
+            listed, unlisted = allowed_engines(self._models.get(key, _Model()).engines, call.allowed_engines)
+            left = Names(excluded).without_excluded(listed or unlisted)
+            engines = {engine.replica_id: engine for engine in Names(avoided).without_excluded(left) or left}
             if not engines:
                 return None
             route = None
@@ -157,23 +160,16 @@ class Choices:
                 # conversation until it is about twice as busy as another one.
                 usual = max(engines, key=lambda engine: xxhash.xxh3_64_intdigest(engine.encode(), conversation))
                 route = Route((ReplicaScore(usual, 0.0, len(tokens) // 2, 0.0, CacheTier.UNSPECIFIED),), "PREFIX_MATCH")
-            self._chooser.set_engines(engines)
-            in_flight = self._chooser.choose(tokens, route)
+            chooser = self._choosers.get(hash(key)) or EngineChooser()
+            _store(self._choosers, hash(key), chooser)
+            # The chooser forgets an idle engine that a request may not use, and takes the first of its new engines.
+            ids, first = list(engines), random.randrange(len(engines))
+            chooser.set_engines(ids[first:] + ids[:first])
+            in_flight = chooser.choose(tokens, route)
         if call.body and not body.get("stream"):
             # The first token won't be visible, and the prompt must not stay queued for the whole response.
             in_flight.first_token()
         return Fallback(engines[in_flight.engine], len(call.token_ids) or len(call.body) // _TOKEN_BYTES, in_flight)
-
-    def _store(self, key: tuple[str, str, str], model: _Model) -> None:
-        self._models.pop(key, None)
-        self._models[key] = model
-        if len(self._models) > _MAX_MODELS:
-            del self._models[next(iter(self._models))]
-
-    def _avoided(self, tenant: str) -> list[str]:
-        now = time.monotonic()
-        self._avoided_until = {key: until for key, until in self._avoided_until.items() if until > now}
-        return [engine for its_tenant, engine in self._avoided_until if its_tenant == tenant]
 
 
 def drop_body(call: pb.ChooseRequest) -> None:
@@ -182,30 +178,12 @@ def drop_body(call: pb.ChooseRequest) -> None:
     call.body = b""
 
 
-def _candidates(known: Iterable[Engine], allowed: Collection[str], excluded: Collection[str]) -> list[Engine]:
-    """Returns the engines that a request may use. If no allowed engine is known, their names stand for them."""
-    engines = [engine for engine in known if not allowed or _is_named(engine, allowed)]
-    if not engines:
-        engines = [Engine(name, _url_of_name(name)) for name in allowed]
-    return [engine for engine in engines if not _is_named(engine, excluded)]
-
-
-def _is_named(engine: Engine, names: Collection[str]) -> bool:
-    """Returns true if one of the names is the engine's replica id, URL or HOST:PORT."""
-    address = _host_and_port(engine.url)
-    return any(name == engine.replica_id or (address and _host_and_port(name) == address) for name in names)
-
-
-def _host_and_port(name: str) -> str:
-    # A replica id such as HOST:PORT/1 names one rank of an engine, so only a URL loses its path.
-    return name.partition("://")[2].partition("/")[0] if "://" in name else name
-
-
-def _url_of_name(name: str) -> str:
-    """Returns the URL of an engine that is named by a URL or as HOST:PORT; empty for any other name."""
-    if "://" in name:
-        return name.rstrip("/")
-    return f"http://{name}" if ":" in name and name.rpartition(":")[2].isdecimal() else ""
+def _store[Key, Value](models: dict[Key, Value], key: Key, value: Value) -> None:
+    """Stores a model's value. Beyond the limit, drops the value that was stored longest ago."""
+    models.pop(key, None)
+    models[key] = value
+    if len(models) > _MAX_MODELS:
+        del models[next(iter(models))]
 
 
 def _parse(body: bytes) -> dict[str, Any]:
@@ -215,6 +193,10 @@ def _parse(body: bytes) -> dict[str, Any]:
     except ValueError, RecursionError:
         return {}
     return fields if isinstance(fields, dict) else {}
+
+
+def _model_key(call: pb.ChooseRequest, body: dict[str, Any]) -> tuple[str, str, str]:
+    return (call.tenant_id, call.pool, _model_name(call, body))
 
 
 def _model_name(call: pb.ChooseRequest, body: dict[str, Any]) -> str:

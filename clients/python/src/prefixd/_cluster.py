@@ -19,6 +19,7 @@ from prefixd._config import CHANNEL_OPTIONS, Config
 from prefixd._health import Kind
 from prefixd._messages import Method, stale_ms
 from prefixd._nodes import Target
+from prefixd._retry import Attempts
 
 _RECONNECT_S = 5.0
 """Time for which a failed connection is repaired in the background."""
@@ -185,14 +186,12 @@ class Cluster:
         self, method: Method[Response], request: Message, timeout: float | None = None
     ) -> tuple[Response, dict[str, str], str]:
         """Returns the best answer of the nodes, its headers and the address of its node."""
-        call, headers, target = self._best_call(method, request, timeout)
+        call, headers, target = self._best_call(method, request, self.config.attempts(method.kind, timeout))
         return call.result(), headers, str(target)
 
-    def call_any_node[Response: Message](
-        self, method: Method[Response], request: Message, timeout: float, preferred: Target | None
-    ) -> tuple[Response, Target]:
+    def call_any_node[Response: Message](self, method: Method[Response], request: Message, attempts: Attempts) -> tuple[Response, Target]:
         """Returns the best answer of the nodes, and its node for `start_call`."""
-        call, _, target = self._best_call(method, request, timeout, preferred)
+        call, _, target = self._best_call(method, request, attempts)
         return call.result(), target
 
     def start_call[Response: Message](self, target: Target, method: Method[Response], request: Message, timeout: float) -> Any:
@@ -207,15 +206,14 @@ class Cluster:
 
     def open_stream[Response: Message](self, method: Method[Response], request: Message, timeout: float | None = None) -> Stream[Response]:
         """Opens a stream on the best node that accepts it."""
-        call, _, target = self._best_call(method, request, timeout)
+        call, _, target = self._best_call(method, request, self.config.attempts(method.kind, timeout))
         return Stream(call, str(target))
 
     def _best_call[Response: Message](
-        self, method: Method[Response], request: Message, timeout: float | None, preferred: Target | None = None
+        self, method: Method[Response], request: Message, attempts: Attempts
     ) -> tuple[Any, dict[str, str], Target]:
         """Makes the attempts of a call. Returns the gRPC call with the best answer, and cancels the others."""
         self._close_unused()
-        attempts = self.config.attempts(method.kind, timeout, preferred)
         held: dict[Target, Node] = {}
         outcomes: queue.SimpleQueue[Any] = queue.SimpleQueue()
         # The node of each call that wasn't cancelled.
@@ -278,14 +276,14 @@ class AsyncCluster:
         self, method: Method[Response], request: Message, timeout: float | None = None
     ) -> tuple[Response, dict[str, str], str]:
         """Returns the best answer of the nodes, its headers and the address of its node."""
-        call, headers, target = await self._best_call(method, request, timeout)
+        call, headers, target = await self._best_call(method, request, self.config.attempts(method.kind, timeout))
         return await call, headers, str(target)
 
     async def call_any_node[Response: Message](
-        self, method: Method[Response], request: Message, timeout: float, preferred: Target | None
+        self, method: Method[Response], request: Message, attempts: Attempts
     ) -> tuple[Response, Target]:
         """Returns the best answer of the nodes, and its node for `start_call`."""
-        call, _, target = await self._best_call(method, request, timeout, preferred)
+        call, _, target = await self._best_call(method, request, attempts)
         return await call, target
 
     def start_call[Response: Message](self, target: Target, method: Method[Response], request: Message, timeout: float) -> Any:
@@ -302,15 +300,14 @@ class AsyncCluster:
         self, method: Method[Response], request: Message, timeout: float | None = None
     ) -> AsyncStream[Response]:
         """Opens a stream on the best node that accepts it."""
-        call, _, target = await self._best_call(method, request, timeout)
+        call, _, target = await self._best_call(method, request, self.config.attempts(method.kind, timeout))
         return AsyncStream(call, str(target))
 
     async def _best_call[Response: Message](
-        self, method: Method[Response], request: Message, timeout: float | None, preferred: Target | None = None
+        self, method: Method[Response], request: Message, attempts: Attempts
     ) -> tuple[Any, dict[str, str], Target]:
         """Makes the attempts of a call. Returns the gRPC call with the best answer, and cancels the others."""
         await self._close_unused()
-        attempts = self.config.attempts(method.kind, timeout, preferred)
         held: dict[Target, AsyncNode] = {}
         # The node of each call that wasn't cancelled.
         calls: dict[Any, Target] = {}

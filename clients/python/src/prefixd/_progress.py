@@ -19,7 +19,6 @@ from prefixd.errors import PrefixdError
 
 _BATCH_DELAY_S = 0.01
 _RUNNING_INTERVAL_S = 5.0
-_CALL_TIMEOUT_S = 1.0
 _MAX_BATCH = 4096
 _MAX_QUEUED = 16 * _MAX_BATCH
 """Further reports are dropped. The nodes then end their requests after 20 seconds."""
@@ -49,10 +48,13 @@ class _Progress:
         """Reports a request as running until it ends, or until the program drops it."""
         with self._lock:
             self._open[ticket] = weakref.ref(request)
-            if not self._has_sender and not self._is_closed:
-                self._running_at = time.monotonic() + _RUNNING_INTERVAL_S
-                self._start_sender()
-                self._has_sender = True
+            self._ensure_sender()
+
+    def cancel(self, ticket: Ticket) -> None:
+        """Ends a request that a node may count although its answer hasn't arrived."""
+        self.report(ticket, pb.Progress(request_id=ticket.request_id, event=pb.Progress.CANCELLED))
+        with self._lock:
+            self._ensure_sender()
 
     def report(self, ticket: Ticket, progress: pb.Progress) -> None:
         """Queues an event of an open request. Doesn't wait."""
@@ -63,6 +65,14 @@ class _Progress:
                 self._queue.append((ticket, progress))
         # A request that refers to the stored response may follow at once.
         self._wake_sender(is_urgent=bool(progress.response_id))
+
+    def _ensure_sender(self) -> None:
+        if not self._has_sender and not self._is_closed:
+            self._running_at = time.monotonic() + _RUNNING_INTERVAL_S
+            # No thread can start while the interpreter exits, and no task after its event loop has ended.
+            with contextlib.suppress(RuntimeError):
+                self._start_sender()
+                self._has_sender = True
 
     def _wait_s(self) -> float | None:
         """Returns the time until the open requests are due, or None if the sender must end."""
@@ -99,7 +109,7 @@ class _Progress:
         for node, request in self._take_batches():
             # The function that returns the token can fail.
             with contextlib.suppress(PrefixdError):
-                calls.append(cluster.start_call(node, _messages.REPORT_PROGRESS, request, _CALL_TIMEOUT_S))
+                calls.append(cluster.start_call(node, _messages.REPORT_PROGRESS, request, cluster.config.timeout))
         return calls
 
     def _start_sender(self) -> None:
@@ -121,10 +131,8 @@ class Progress(_Progress):
 
     def _start_sender(self) -> None:
         sender = threading.Thread(target=self._run, name="prefixd-progress", daemon=True)
-        # No thread can start while the interpreter exits.
-        with contextlib.suppress(RuntimeError):
-            sender.start()
-            self._sender = sender
+        sender.start()
+        self._sender = sender
 
     def _wake_sender(self, *, is_urgent: bool) -> None:
         if is_urgent:
@@ -162,7 +170,7 @@ class AsyncProgress(_Progress):
 
     def _start_sender(self) -> None:
         # The task must not inherit the trace of the request that starts it.
-        self._sender = asyncio.create_task(self._run(), context=contextvars.Context())
+        self._sender = asyncio.get_running_loop().create_task(self._run(), context=contextvars.Context())
 
     def _wake_sender(self, *, is_urgent: bool) -> None:
         if is_urgent:

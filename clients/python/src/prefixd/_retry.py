@@ -27,6 +27,8 @@ class Attempts:
         self.ends_at = self.deadline
         self._delay_s = health.delay_s
         self.count = 0
+        self.called: set[Target] = set()
+        """The nodes of all attempts so far."""
         self._next_at = now
         self._version = health.version
         # Nodes that this round hasn't called yet.
@@ -44,6 +46,8 @@ class Attempts:
         # Last failure other than a timeout.
         self._failure: tuple[Target, grpc.RpcError] | None = None
         self._timed_out: Target | None = None
+        self.has_met_overload = False
+        """True if a node has rejected an attempt with RESOURCE_EXHAUSTED."""
 
     def is_repeat(self) -> bool:
         """Returns true if the latest attempt follows one that is still running, or that has been answered."""
@@ -79,6 +83,7 @@ class Attempts:
         self._awaited = node
         self._next_at = now + delay_s
         self.count += 1
+        self.called.add(node)
         return node
 
     def answered(self, node: Target, stale_ms: int, now: float) -> bool:
@@ -103,6 +108,7 @@ class Attempts:
         if not is_retryable(error):
             raise RefusedError(describe(str(node), error)) from error
         self._health.avoid(node, now)
+        self.has_met_overload |= error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
             self._record_timeout(node, now)
         else:

@@ -113,7 +113,7 @@ class PrefixdRouter(CustomLogger):  # type: ignore[misc]
         match = await self._matcher.match(name, [_endpoint(deployment) for deployment in candidates])
         # The nodes take an unknown name for a further engine, so each deployment has one name. Without any match, the
         # deployments may be a provider's, and only the nodes' own --engines can show that they aren't.
-        engines = [*match.registered, *match.unregistered] if match.registered else []
+        engines = [*match.registered, *match.unregistered] if match.registered else None
         request = await self._client.choose(_body(path, messages, {**settings, **arguments}), path, model=name, engines=engines)
 
         chosen = match.endpoints.get(endpoint(request.url))

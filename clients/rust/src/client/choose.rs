@@ -1,25 +1,19 @@
 //! [`Client::choose`], and the request that it returns.
 
-use super::{CallKind, Client};
+use super::Client;
+use super::choose_call::{ChooseCall, Ticket};
+use crate::failures::{NO_RESPONSE, RequestFailures};
 use crate::fallback::ModelKey;
-use crate::progress::ProgressQueue;
 use crate::{Error, InFlightRequest};
-use prefixd_api::gateway::gateway_client::GatewayClient;
-use prefixd_api::gateway::{ChooseRequest, ChooseResponse, Engine, Progress, progress::Event};
+use prefixd_api::gateway::{ChooseRequest, ChooseResponse, Engine, progress::Event};
+use std::borrow::Cow;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-/// Time for which events are collected before they are sent.
-const BATCH_DELAY: Duration = Duration::from_millis(10);
-/// Time between two reports that a request is still in flight.
-const RUNNING_INTERVAL: Duration = Duration::from_secs(5);
+const NONE_ALLOWED: &str = "none_allowed";
 /// With these reasons, the nodes have ruled out all engines, so the client doesn't fall back.
-const FINAL_REASONS: [&str; 3] = ["none_allowed", "unknown_model", "unknown_pool"];
-/// These statuses are faults of the engine. Any other 5xx may be caused by the request.
-const UNREACHABLE_STATUSES: [u16; 4] = [0, 502, 503, 504];
+const FINAL_REASONS: [&str; 3] = [NONE_ALLOWED, "unknown_model", "unknown_pool"];
 
 /// A request and its engine. It counts as load of that engine until it ends; dropping it reports it as cancelled.
 ///
@@ -27,11 +21,12 @@ const UNREACHABLE_STATUSES: [u16; 4] = [0, 502, 503, 504];
 #[must_use = "the request is cancelled when it is dropped"]
 pub struct ChosenRequest {
     client: Client,
-    /// The caller's request. Its excluded engines include those that have failed it.
     request: ChooseRequest,
+    /// True if the caller's list of allowed engines is empty, which `request` can't express.
+    allows_none: bool,
     model: ModelKey,
     choice: Choice,
-    is_retry: bool,
+    failures: RequestFailures,
 }
 
 /// One choice of an engine for a request.
@@ -46,7 +41,7 @@ struct Choice {
 
 /// Where a request counts as load.
 enum Load {
-    Node { request_id: u64, progress: Arc<ProgressQueue> },
+    Node(Ticket),
     Fallback(InFlightRequest),
 }
 
@@ -54,113 +49,27 @@ impl Client {
     /// Chooses the engine for a request, by the engines' caches and by the requests of all gateways. The client sets
     /// `request_id` and `known_engines_version`.
     ///
+    /// An empty `allowed_engines` is no limit, so pass a list that may be empty to [`Client::choose_among`].
+    ///
     /// If the nodes can't choose, the client chooses among the last known engines of the model, or else among
     /// `allowed_engines`. If there are none either, or if the nodes rule out all engines, [`ChosenRequest::engine`] is
     /// `None`.
     pub async fn choose(&self, request: ChooseRequest) -> ChosenRequest {
-        let model = ModelKey::new(&request);
-        let choice = self.choose_engine(&request, &model).await;
-        ChosenRequest { client: self.clone(), request, model, choice, is_retry: false }
+        self.start_request(request, false).await
     }
 
-    async fn choose_engine(&self, request: &ChooseRequest, model: &ModelKey) -> Choice {
-        let failed = self.fallback.failed_engines(&request.tenant_id, Instant::now());
-        if self.fallback.skips_nodes(Instant::now(), self.inner.config.read_deadline) {
-            let choice = self.fall_back(request, model, &failed, "no node answers");
-            if choice.response.engine.is_some() {
-                return choice;
-            }
-        }
-        let mut answer = self.ask_nodes(request, model, &failed).await;
-        let has_no_engine = answer.as_ref().is_ok_and(|choice| choice.response.engine.is_none());
-        if has_no_engine && failed.iter().any(|engine| !request.excluded_engines.contains(engine)) {
-            answer = self.ask_nodes(request, model, &[]).await;
-        }
-        match answer {
-            Ok(choice)
-                if choice.response.engine.is_some() || FINAL_REASONS.contains(&choice.response.reason.as_str()) =>
-            {
-                choice
-            }
-            Ok(choice) => self.fall_back(request, model, &failed, &choice.response.reason),
-            Err(error) => {
-                let code = error.status().map_or(Code::Unknown, Status::code);
-                // Nodes that are too busy for this request may still answer smaller ones.
-                let is_outage = error.is_transient() && code != Code::ResourceExhausted;
-                if self.fallback.record_error(code, is_outage, Instant::now()) {
-                    tracing::warn!(%error, "Choose failed, so the client chooses among the engines that it knows");
-                }
-                let choice = self.fall_back(request, model, &failed, &error.to_string());
-                if code != Code::OutOfRange || choice.response.engine.is_some() {
-                    return choice;
-                }
-                // The nodes still know the model's engines.
-                self.ask_nodes(&without_prompt(request, model), model, &failed).await.unwrap_or(choice)
-            }
-        }
+    /// Like [`Client::choose`], but `engines` replaces `allowed_engines`, and an empty list allows no engine.
+    pub async fn choose_among(&self, request: ChooseRequest, engines: Vec<String>) -> ChosenRequest {
+        let allows_none = engines.is_empty();
+        self.start_request(ChooseRequest { allowed_engines: engines, ..request }, allows_none).await
     }
 
-    /// Calls Choose with a new request id, which all attempts share.
-    async fn ask_nodes(&self, request: &ChooseRequest, model: &ModelKey, failed: &[String]) -> Result<Choice, Error> {
-        let max_bytes = self.inner.config.message_bytes_max;
-        if request.body.len() + size_of_val(&request.token_ids[..]) > max_bytes {
-            let status = Box::new(Status::out_of_range(format!("the prompt exceeds {max_bytes} bytes")));
-            return Err(Error::Refused { endpoint: "the client".into(), status });
-        }
-        let request_id = rand::random_range(1..=u64::MAX);
-        let attempt = |node: &super::Node, timeout, _| {
-            let mut message = request.clone();
-            message.request_id = request_id;
-            message.known_engines_version = self.fallback.engines_version(model, Instant::now());
-            message.excluded_engines.extend_from_slice(failed);
-            let message = self.request_with_timeout(message, timeout);
-            let (mut stub, progress) = (node.gateway_stub.clone(), Arc::clone(&node.progress));
-            let id = node.id;
-            async move { Ok(stub.choose(message).await?.map(|response| (response, id, stub, progress))) }
-        };
-        let answer = self.call_preferring(CallKind::Read, self.fallback.preferred_node(model), attempt).await?;
-        let (mut response, node_id, stub, progress) = answer.message;
-        self.fallback.record_answer(model, &mut response, Instant::now());
-        self.fallback.set_preferred_node(model, response.prefer_this_node.then_some(node_id));
-        if response.engine.is_none() {
-            return Ok(Choice { response, ..Default::default() });
-        }
-        if progress.open(request_id, &request.tenant_id) {
-            tokio::spawn(self.clone().send_progress(stub, Arc::clone(&progress)));
-        }
-        Ok(Choice { response, load: Some(Load::Node { request_id, progress }), ..Default::default() })
-    }
-
-    fn fall_back(&self, request: &ChooseRequest, model: &ModelKey, failed: &[String], cause: &str) -> Choice {
-        let mut choice = Choice::default();
-        choice.response.reason = format!("fallback: {cause}");
-        if let Some((engine, in_flight)) = self.fallback.choose(model, request, failed) {
-            choice.response.engine = Some(engine);
-            choice.load = Some(Load::Fallback(in_flight));
-        }
-        choice
-    }
-
-    /// Sends the progress of one node's requests, until none is open.
-    async fn send_progress(self, mut stub: GatewayClient<Channel>, progress: Arc<ProgressQueue>) {
-        let mut running_at = Instant::now() + RUNNING_INTERVAL;
-        while !progress.stop_if_idle() {
-            tokio::select! {
-                () = progress.changed.notified() => progress.collect(BATCH_DELAY).await,
-                () = tokio::time::sleep_until(running_at) => {}
-            }
-            let lists_open = Instant::now() >= running_at;
-            if lists_open {
-                running_at = Instant::now() + RUNNING_INTERVAL;
-            }
-            let timeout = self.inner.config.read_deadline;
-            for batch in progress.take(lists_open) {
-                let call = stub.report_progress(self.request_with_timeout(batch, timeout));
-                if !matches!(tokio::time::timeout(timeout, call).await, Ok(Ok(_))) {
-                    tracing::debug!("a node has not accepted the progress of requests");
-                }
-            }
-        }
+    async fn start_request(&self, request: ChooseRequest, allows_none: bool) -> ChosenRequest {
+        let (model, failures) = (ModelKey::new(&request), RequestFailures::new(Arc::clone(&self.failures)));
+        let mut chosen =
+            ChosenRequest { client: self.clone(), request, allows_none, model, choice: Choice::default(), failures };
+        chosen.choice = chosen.choose().await;
+        chosen
     }
 }
 
@@ -198,7 +107,8 @@ impl ChosenRequest {
 
     /// Reports that the engine has sent the first token. Further calls do nothing.
     pub fn first_token(&mut self) {
-        if !std::mem::replace(&mut self.choice.has_first_token, true) {
+        if !std::mem::replace(&mut self.choice.has_first_token, true) && self.choice.load.is_some() {
+            self.failures.record_success();
             self.choice.report(Event::FirstToken, 0);
         }
     }
@@ -211,12 +121,15 @@ impl ChosenRequest {
 
     /// Reports that the engine has sent the whole response.
     pub fn complete(mut self) {
+        if self.choice.load.is_some() {
+            self.failures.record_success();
+        }
         self.choice.report(Event::Completed, 0);
     }
 
-    /// Reports that the engine has failed, with its HTTP status if it sent one. After no status or a 5xx, all requests
-    /// of this client avoid the engine for 10 seconds. After a retry, the only 5xx with this effect are 502, 503 and
-    /// 504, because the request itself may cause the others.
+    /// Reports that the engine has failed, with its HTTP status if it sent one. After no status or a 5xx, other
+    /// requests of this client avoid the engine for 10 seconds. They avoid at most half of the engines, and none for a
+    /// status that a retry gets too.
     pub fn fail(mut self, status: Option<u16>) {
         self.report_failure(status);
     }
@@ -225,19 +138,77 @@ impl ChosenRequest {
     /// false if there is none.
     pub async fn retry(&mut self, status: Option<u16>) -> bool {
         self.report_failure(status);
-        self.is_retry = true;
-        self.choice = self.client.choose_engine(&self.request, &self.model).await;
+        self.choice = self.choose().await;
         self.engine().is_some()
     }
 
     fn report_failure(&mut self, status: Option<u16>) {
         let Some(engine) = self.choice.response.engine.take() else { return };
-        let status = status.unwrap_or(0);
+        let status = status.unwrap_or(NO_RESPONSE);
         self.choice.report(Event::Failed, status);
-        if UNREACHABLE_STATUSES.contains(&status) || (status >= 500 && !self.is_retry) {
-            self.client.fallback.record_engine_failure(&self.request.tenant_id, &engine.replica_id, Instant::now());
+        self.failures.record(&self.request.tenant_id, engine, status, Instant::now());
+    }
+
+    /// Asks the nodes for an engine, and otherwise chooses among the known engines. All calls share one deadline.
+    async fn choose(&self) -> Choice {
+        if self.allows_none {
+            return Choice::new(ChooseResponse { reason: NONE_ALLOWED.into(), ..Default::default() }, None);
         }
-        self.request.excluded_engines.push(engine.replica_id);
+        let (memory, timeout) = (&self.client.fallback, self.client.inner.config.lookup_timeout());
+        let deadline = Instant::now() + timeout;
+        let avoided = self.failures.avoided(&memory.engines(&self.model), &self.request, Instant::now());
+        let mut request = Cow::Borrowed(&self.request);
+        for engine in self.failures.engines() {
+            request.to_mut().excluded_engines.push(engine.clone());
+        }
+        if memory.skips_nodes(Instant::now(), timeout) {
+            let choice = self.fall_back(&request, &avoided, "no node answers");
+            if choice.response.engine.is_some() {
+                return choice;
+            }
+        }
+        let (mut answer, is_outage) = self.ask_nodes(&request, &avoided, deadline).await;
+        if !avoided.is_empty() && answer.as_ref().is_ok_and(|choice| choice.response.engine.is_none()) {
+            // Only an avoided engine may be left. This call has less time, so its failure says nothing about the nodes.
+            (answer, _) = self.ask_nodes(&request, &[], deadline).await;
+        }
+        let error = match answer {
+            Ok(choice) if choice.load.is_some() || FINAL_REASONS.contains(&choice.response.reason.as_str()) => {
+                return choice;
+            }
+            Ok(choice) => return self.fall_back(&request, &avoided, &choice.response.reason),
+            Err(error) => error,
+        };
+        let code = error.status().map_or(Code::Unknown, Status::code);
+        if memory.record_error(code, is_outage, Instant::now()) {
+            tracing::warn!(%error, "Choose failed, so the client chooses among the engines that it knows");
+        }
+        let choice = self.fall_back(&request, &avoided, &error.to_string());
+        if code != Code::OutOfRange || choice.response.engine.is_some() {
+            return choice;
+        }
+        // The nodes still know the model's engines.
+        self.ask_nodes(&without_prompt(&request, &self.model), &avoided, deadline).await.0.unwrap_or(choice)
+    }
+
+    /// Calls Choose. The second result is true if other calls would wait for the nodes in vain too.
+    async fn ask_nodes(
+        &self,
+        request: &ChooseRequest,
+        avoided: &[String],
+        deadline: Instant,
+    ) -> (Result<Choice, Error>, bool) {
+        let call = ChooseCall::new(&self.client, request, &self.model);
+        let answer = call.send(avoided, deadline).await;
+        // Nodes that are too busy for one request may still answer another.
+        let is_outage = answer.as_ref().is_err_and(Error::is_transient) && !call.has_met_overload();
+        (answer.map(|(response, ticket)| Choice::new(response, ticket.map(Load::Node))), is_outage)
+    }
+
+    fn fall_back(&self, request: &ChooseRequest, avoided: &[String], cause: &str) -> Choice {
+        let (engine, in_flight) = self.client.fallback.choose(&self.model, request, avoided).unzip();
+        let response = ChooseResponse { engine, reason: format!("fallback: {cause}"), ..Default::default() };
+        Choice::new(response, in_flight.map(Load::Fallback))
     }
 }
 
@@ -248,15 +219,14 @@ impl Drop for ChosenRequest {
 }
 
 impl Choice {
+    fn new(response: ChooseResponse, load: Option<Load>) -> Self {
+        Self { response, load, ..Default::default() }
+    }
+
     /// Reports an event, unless the request has ended.
     fn report(&mut self, event: Event, status: u16) {
         match &mut self.load {
-            Some(Load::Node { request_id, progress }) => progress.push(Progress {
-                request_id: *request_id,
-                event: event.into(),
-                status: status.into(),
-                response_id: self.response_id.clone(),
-            }),
+            Some(Load::Node(ticket)) => ticket.report(event, status, &self.response_id),
             Some(Load::Fallback(in_flight)) if event == Event::FirstToken => in_flight.first_token(),
             _ => {}
         }

@@ -59,13 +59,15 @@ fn the_least_recently_used_model_is_forgotten() {
 }
 
 #[test]
-fn a_failure_expires_and_concerns_one_tenant() {
+fn unknown_models_have_few_choosers_and_displace_no_engines() {
     let fallback = Fallback::default();
-    let start = Instant::now();
-    fallback.record_engine_failure("a", "e0", start);
-    assert_eq!(fallback.failed_engines("a", start + FAILURE_MEMORY / 2), ["e0"]);
-    assert!(fallback.failed_engines("b", start).is_empty());
-    assert!(fallback.failed_engines("a", start + FAILURE_MEMORY).is_empty());
+    learn(&fallback, "a", Instant::now());
+    for number in 0..2 * MAX_MODELS {
+        let request = ChooseRequest { allowed_engines: vec!["host:1".into()], ..request(&number.to_string(), "") };
+        assert!(choose(&fallback, &request, &[]).is_some());
+    }
+    assert_eq!(fallback.lock().choosers.len(), MAX_MODELS);
+    assert!(choose(&fallback, &request("a", ""), &[]).is_some());
 }
 
 #[test]

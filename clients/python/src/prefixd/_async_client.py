@@ -1,5 +1,6 @@
 """The client for asyncio. `generate.py` makes `_client.py` of this file."""
 
+import dataclasses
 import json
 import logging
 import time
@@ -9,7 +10,7 @@ from types import TracebackType
 import grpc
 from google.protobuf.message import Message
 
-from prefixd import _messages
+from prefixd import _forks, _messages
 from prefixd._async_request import AsyncChosenRequest
 from prefixd._async_streams import AsyncEventSubscription, AsyncMetricSubscription, AsyncSubscription
 from prefixd._awaitable import awaitable_context
@@ -60,6 +61,7 @@ class AsyncClient:
         self._choices = Choices()
         self._progress = AsyncProgress(self._cluster)
         self._logged = -_REPEAT_LOG_S
+        _forks.watch(self)
 
     async def __aenter__(self) -> AsyncClient:
         return self
@@ -351,6 +353,12 @@ class AsyncClient:
         """
         request = pb.StreamMetricsRequest(names=names, interval_ms=int(interval * 1000))
         return AsyncMetricSubscription(self._cluster, request)
+
+    def _after_fork(self) -> None:
+        """Gives a forked process connections of its own. The parent goes on reporting its open requests."""
+        self._config = dataclasses.replace(self._config)
+        self._cluster = AsyncCluster(self._config)
+        self._progress = AsyncProgress(self._cluster)
 
     def _warn(self, what: str, error: PrefixdError) -> None:
         if time.monotonic() - self._logged >= _REPEAT_LOG_S:

@@ -13,7 +13,7 @@ from typing import Any
 
 import xxhash
 
-from prefixd import _messages
+from prefixd import _forks, _messages
 from prefixd._chooser import EngineChooser, InFlightRequest
 from prefixd._failures import Failures, RequestFailures
 from prefixd._names import Names, allowed_engines
@@ -72,6 +72,7 @@ class Choices:
         self.failures = Failures()
         self.logged_at = -math.inf
         """Time of the last warning about a failed call."""
+        _forks.watch(self)
 
     def known_model(self, call: pb.ChooseRequest) -> _Model:
         """Returns the known engines of the model that a call seems to name."""
@@ -170,6 +171,12 @@ class Choices:
             # The first token won't be visible, and the prompt must not stay queued for the whole response.
             in_flight.first_token()
         return Fallback(engines[in_flight.engine], len(call.token_ids) or len(call.body) // _TOKEN_BYTES, in_flight)
+
+    def _after_fork(self) -> None:
+        """Keeps the known engines. The requests in flight are those of the parent."""
+        self._lock = threading.Lock()
+        self._choosers = {}
+        self._outage = None
 
 
 def drop_body(call: pb.ChooseRequest) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import os
 import queue
 import sys
 import threading
@@ -9,12 +10,13 @@ import time
 import weakref
 from collections.abc import Callable, Collection, Iterable
 from types import ModuleType
-from typing import Any
+from typing import Any, ClassVar
 
 import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
+from prefixd import _forks
 from prefixd._config import CHANNEL_OPTIONS, Config
 from prefixd._health import Kind
 from prefixd._messages import Method, stale_ms
@@ -23,12 +25,15 @@ from prefixd._retry import Attempts
 
 _RECONNECT_S = 5.0
 """Time for which a failed connection is repaired in the background."""
+_FORK_ADVICE = "had been used: make the first call after the fork, or start workers with spawn"
 
 
 class _Connection:
     """Connection to a node. It connects when it is first used, so that a client can be created before the event loop, or before a fork."""
 
     _grpc: ModuleType
+    _inherited: ClassVar[set[ModuleType]] = set()
+    """The `_grpc` of the channels that existed at a fork. Even a closed channel keeps gRPC's threads running."""
 
     def __init__(self, target: Target, config: Config) -> None:
         self.users = 0
@@ -38,6 +43,7 @@ class _Connection:
         self._lock = threading.Lock()
         self._channel: Any = None
         self._calls: dict[str, Any] = {}
+        _forks.watch(self)
 
     def _stub[Response: Message](self, method: Method[Response]) -> Any:
         with self._lock:
@@ -51,7 +57,19 @@ class _Connection:
                 )
             return self._calls[method.path]
 
+    def _after_fork(self) -> None:
+        if self._channel is not None:
+            self._inherited.add(self._grpc)
+
+    def _check_fork(self) -> None:
+        """Raises an error if gRPC can't work in this process. Its calls would time out, as if the nodes were down."""
+        if self._inherited and os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "1").lower() in ("0", "false", "no"):
+            raise RuntimeError(f"with GRPC_ENABLE_FORK_SUPPORT off, gRPC fails in a process that was forked after a client {_FORK_ADVICE}")
+        if self._grpc is grpc.aio and grpc.aio in self._inherited:
+            raise RuntimeError(f"gRPC's asyncio fails in a process that was forked after an AsyncClient {_FORK_ADVICE}")
+
     def _create_channel(self) -> Any:
+        self._check_fork()
         address = self._target.address or self._target.server
         # TLS verifies the authority.
         options = (*CHANNEL_OPTIONS, ("grpc.default_authority", self._target.server))
@@ -77,6 +95,11 @@ class Node(_Connection):
 
     def _on_channel(self) -> None:
         self._channels.append(self._channel)
+
+    def _after_fork(self) -> None:
+        super()._after_fork()
+        # To close a channel would disturb the parent.
+        self._channels.clear()
 
     def reconnect(self) -> None:
         """Connects in the background after a failure.

@@ -8,6 +8,7 @@ import time
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
+from prefixd import _forks
 from prefixd._names import Names, allowed_engines
 from prefixd.results import Engine
 
@@ -45,6 +46,7 @@ class Failures:
         self._lock = threading.Lock()
         # By tenant, replica id and URL. Models share an engine if these are equal.
         self._engines: dict[tuple[str, str, str], _History] = {}
+        _forks.watch(self)
 
     def record(self, tenant: str, failure: _Failure) -> None:
         """Records a failure, with or without blame."""
@@ -72,6 +74,9 @@ class Failures:
                 if its_tenant == tenant and (blamed_at > oldest or not needs_blame):
                     ranked.append((blamed_at, history.failed_at, name, url))
         return [Engine(name, url) for _, _, name, url in sorted(ranked, reverse=True)]
+
+    def _after_fork(self) -> None:
+        self._lock = threading.Lock()
 
 
 class RequestFailures:

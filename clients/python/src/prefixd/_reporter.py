@@ -10,7 +10,7 @@ from types import TracebackType
 
 from google.protobuf.message import Message
 
-from prefixd import _messages
+from prefixd import _forks, _messages
 from prefixd._cached_blocks import CachedBlocks
 from prefixd._cluster import Cluster
 from prefixd._config import Config
@@ -37,9 +37,11 @@ class _Reporter:
         self._error: PrefixdError | None = None
         self._logged = -_REPEAT_LOG_S
         self._is_closing = False
+        self._is_inherited = False
         self._thread = threading.Thread(target=self._run, name=f"prefixd-{replica.replica_id}", daemon=True)
         self._thread.start()
         atexit.register(self._close)
+        _forks.watch(self)
 
     def add_tokens(
         self, token_ids: Sequence[int], *, adapter: str = "", cache_salt: str = "", tier: CacheTier = CacheTier.T1
@@ -75,30 +77,39 @@ class _Reporter:
             adapter: Adapter (LoRA) of the blocks; empty for the base model.
             tier: Storage that has the blocks. To report a move, add them again.
         """
-        with self._condition:
+        with self._lock():
             self._blocks.add(adapter, hashes, start_tokens + self._replica.block_tokens, tier, parent)
             self._condition.notify_all()
 
     def remove(self, hashes: Sequence[bytes], *, adapter: str = "") -> None:
         """Says that the engine no longer has these blocks. Doesn't wait."""
-        with self._condition:
+        with self._lock():
             self._blocks.remove(adapter, hashes)
             self._condition.notify_all()
 
     def clear(self) -> None:
         """Says that the engine's cache is empty. Doesn't wait."""
-        with self._condition:
+        with self._lock():
             self._blocks.clear()
             self._condition.notify_all()
 
     def set_stats(self, stats: ReplicaStats) -> None:
         """Sets the engine's current statistics. Call it about once per second. Doesn't wait."""
-        with self._condition:
+        with self._lock():
             self._blocks.set_stats(stats)
             self._condition.notify_all()
 
+    def _after_fork(self) -> None:
+        self._is_inherited = True
+
+    def _lock(self) -> threading.Condition:
+        """Returns the lock for a caller's change. In a forked process, no thread would send the change."""
+        if self._is_inherited:
+            raise RuntimeError("this reporter belongs to the parent process: call report_engine after the fork")
+        return self._condition
+
     def _flush(self, timeout: float) -> None:
-        with self._condition:
+        with self._lock():
             changes = self._blocks.changes
             is_done = self._condition.wait_for(
                 lambda: self._blocks.committed >= changes or isinstance(self._error, RefusedError | ReplacedError) or self._is_closing,
@@ -113,6 +124,8 @@ class _Reporter:
 
     def _close(self) -> None:
         atexit.unregister(self._close)
+        if self._is_inherited:
+            return
         with self._condition:
             self._is_closing = True
             self._condition.notify_all()

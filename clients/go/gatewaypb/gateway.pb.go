@@ -35,7 +35,7 @@ const (
 	Progress_COMPLETED Progress_Event = 2
 	// The engine has answered with an error, or couldn't be reached.
 	Progress_FAILED Progress_Event = 3
-	// The gateway no longer waits for the response, which is no fault of the engine.
+	// The gateway no longer waits for the response, or got no answer to Choose.
 	Progress_CANCELLED Progress_Event = 4
 )
 
@@ -102,7 +102,8 @@ type ChooseRequest struct {
 	CacheSalt string `protobuf:"bytes,7,opt,name=cache_salt,json=cacheSalt,proto3" json:"cache_salt,omitempty"`
 	// Engines that must not be chosen. Each is a replica id, a URL or HOST:PORT.
 	ExcludedEngines []string `protobuf:"bytes,8,rep,name=excluded_engines,json=excludedEngines,proto3" json:"excluded_engines,omitempty"`
-	// If not empty, the only engines that may be chosen, named in the same ways.
+	// If not empty, the only engines that may be chosen, named in the same ways. A URL allows only the engine at that
+	// address, whatever the replica ids are.
 	AllowedEngines []string `protobuf:"bytes,9,rep,name=allowed_engines,json=allowedEngines,proto3" json:"allowed_engines,omitempty"`
 	// Name of a pool of the nodes' --engines; empty for the default pool.
 	Pool string `protobuf:"bytes,10,opt,name=pool,proto3" json:"pool,omitempty"`

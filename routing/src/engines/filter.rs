@@ -180,6 +180,8 @@ pub(crate) struct Filters {
     pub(crate) are_named: bool,
     /// Whose reports of failed requests count. Those of the proxy always do.
     pub(crate) observer: Observer,
+    /// The lowest confidence with which a replica is a candidate, if there is no better one.
+    pub(crate) worst: Confidence,
     /// Waiting requests from which an engine gets no more; 0 for no limit.
     pub(crate) max_waiting_requests: u32,
     /// True if a draining engine is as good as any other until its deadline.
@@ -215,7 +217,7 @@ struct Rated<'r> {
 impl Filters {
     /// Keeps the replicas that work on a phase, are healthy, and are below the queue limit.
     pub(crate) fn candidates(self, replicas: &[Arc<Replica>], phase: Role) -> Result<Replicas, Reason> {
-        let best = self.best_rated(replicas, phase, Confidence::NoProgress);
+        let best = self.best_rated(replicas, phase, self.worst);
         if best.is_empty() {
             return Err(Reason::NoHealthyEngine);
         }

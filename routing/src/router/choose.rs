@@ -392,8 +392,11 @@ impl Router {
 
     /// The filters for a gateway that names no engine.
     pub(super) fn filters(&self) -> Filters {
+        // The node can't verify a sidecar's reading. The reading ranks the engines, but never leaves a model without one.
+        let worst = if self.pools.config().may_contact_engines { Confidence::NoProgress } else { Confidence::Broken };
         Filters {
             now_us: self.index().now_us,
+            worst,
             are_ready: false,
             are_named: false,
             observer: Observer::Gateway,

@@ -556,7 +556,9 @@ impl Candidates {
 fn by_phase(replicas: &[Arc<Replica>], filters: Filters) -> Result<(Replicas, Replicas), Reason> {
     let decode = filters.candidates(replicas, Role::Decode)?;
     let mut prefill = match decode.iter().any(|replica| replica.role == Role::Decode) {
-        true => filters.candidates(replicas, Role::Prefill).unwrap_or_default(),
+        true => {
+            Filters { worst: Confidence::NoProgress, ..filters }.candidates(replicas, Role::Prefill).unwrap_or_default()
+        }
         false => Replicas::new(),
     };
     // The decode engine is a better last resort than a prefill engine that fails.

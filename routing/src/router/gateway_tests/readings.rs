@@ -58,3 +58,17 @@ async fn a_prompt_goes_to_an_engine_whose_context_it_fits() {
     sleep(60 * SECOND).await;
     assert_eq!(site.chosen().await, "long");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_prompt_goes_to_its_cache_while_all_engines_are_paused() {
+    let mut site = Site::new(false);
+    let sidecars = ["a", "b"].map(|replica| site.start_sidecar(replica));
+    let epoch = sidecars[1].request.lock().epoch;
+    site.report(ReportRequest { epoch, ..report("b", &tokens(1)) });
+    for sidecar in &sidecars {
+        sidecar.change(|reading| reading.set_health(Health::Paused));
+    }
+    assert_eq!(site.chosen().await, "a b");
+    let route = site.route(&completion(1)).await;
+    assert_eq!((&*route.replica.id, route.reason), ("b", Reason::CachedPrefix));
+}

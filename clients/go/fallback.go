@@ -63,6 +63,9 @@ type knownEngines struct {
 	preferredNode *node
 }
 
+// reasonsWithoutEngines are the reasons after which an empty list means that no engine of the model is in service.
+var reasonsWithoutEngines = []string{"unknown_model", "no_healthy_engine", "none_allowed"}
+
 func newFallback() *fallback {
 	return &fallback{
 		models:       map[modelKey]*knownEngines{},
@@ -102,7 +105,8 @@ func (f *fallback) recordAnswer(key modelKey, response *gatewaypb.ChooseResponse
 		case known == nil:
 		case response.EnginesVersion != 0:
 			known.listedAt = now
-		case response.Reason == "unknown_model",
+		case response.Engine != nil,
+			slices.Contains(reasonsWithoutEngines, response.Reason),
 			response.Reason == "no_engine" && now.Sub(known.listedAt) >= emptyClusterGrace:
 			delete(f.models, key)
 		}

@@ -2,7 +2,7 @@
 
 use crate::driver::{BLOCK_TOKENS, Driver, Language, each, unused_servers};
 use crate::failover::with_nodes;
-use crate::fake_gateway::{ENGINES, ENGINES_VERSION, engine};
+use crate::fake_gateway::{DRAINING, ENGINES, ENGINES_VERSION, engine};
 use crate::fake_node::{Behavior, FakeNode, MAX_MESSAGE_BYTES};
 use futures::future::join_all;
 use prefixd_harness::cluster::WAIT_LIMIT;
@@ -223,17 +223,19 @@ pub async fn a_stored_response_stays_with_its_engine(languages: &[Language]) {
 pub async fn engines_that_the_nodes_rule_out_get_no_request(languages: &[Language]) {
     with_nodes(languages, [Behavior::Healthy], async |driver, nodes| {
         expect_engine(driver, choose("a"), Some("e0")).await;
-        for reason in ["none_allowed", "unknown_pool"] {
-            nodes[0].set_refusal(reason);
-            expect_engine(driver, choose("a"), None).await;
-        }
+        nodes[0].set_refusal("unknown_pool");
+        expect_engine(driver, choose("a"), None).await;
         for reason in ["no_engine", "starting", "busy", "unknown_body"] {
             nodes[0].set_refusal(reason);
             expect_fallback(driver, choose("a")).await;
         }
-        // After the first of these reasons, the client no longer knows the engines.
-        for reason in ["unknown_model", "starting"] {
+        // After each of these answers without a list, the client no longer knows the engines.
+        for reason in ["unknown_model", "no_healthy_engine", "none_allowed", DRAINING] {
+            nodes[0].end_refusal();
+            expect_engine(driver, choose("a"), Some("e0")).await;
             nodes[0].set_refusal(reason);
+            expect_engine(driver, choose("a"), (reason == DRAINING).then_some("e1")).await;
+            nodes[0].set_refusal("starting");
             expect_engine(driver, choose("a"), None).await;
         }
     })

@@ -8,6 +8,8 @@ use std::collections::HashMap;
 pub const ENGINES: [&str; 3] = ["e0", "e1", "e2"];
 /// Version of the list of engines.
 pub const ENGINES_VERSION: u64 = 7;
+/// With this refusal, the node lists no engine, but still names `e1`.
+pub const DRAINING: &str = "draining";
 
 /// What a node has received, oldest first, and how it answers.
 #[derive(Clone, Default)]
@@ -31,7 +33,8 @@ impl FakeGateway {
         let request = ChooseRequest::decode(message).unwrap();
         self.choices.push(request.clone());
         if let Some(refusal) = self.refusal {
-            return ChooseResponse { reason: refusal.to_owned(), ..Default::default() };
+            let engine = (refusal == DRAINING).then(|| engine("e1"));
+            return ChooseResponse { engine, reason: refusal.to_owned(), ..Default::default() };
         }
         let body: serde_json::Value = serde_json::from_slice(&request.body).unwrap_or_default();
         let engines = self.models.get(body["model"].as_str().unwrap_or_default()).cloned();

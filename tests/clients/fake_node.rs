@@ -117,6 +117,10 @@ impl FakeNode {
         self.gateway.lock().unwrap().refusal = Some(reason);
     }
 
+    pub fn end_refusal(&self) {
+        self.gateway.lock().unwrap().refusal = None;
+    }
+
     /// Sets the engines of a model, before a client has asked for them.
     pub fn set_engines(&self, model: &str, engines: Vec<Engine>) {
         self.gateway.lock().unwrap().models.insert(model.to_owned(), engines);

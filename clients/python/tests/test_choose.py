@@ -226,17 +226,15 @@ async def test_a_stored_response_stays_with_its_engine(client: Any, scripted: Fa
 
 async def test_engines_that_the_nodes_rule_out_get_no_request(client: Any, scripted: FakeNode) -> None:
     assert await engine_of(client) == "a"
-    for reason in ("none_allowed", "unknown_pool"):
-        refuse(scripted, reason)
-        async with choose(client, BODY, CHAT, engines=["a"]) as request:
-            assert (request.engine, request.reason) == (None, reason)
     for reason in ("no_engine", "starting", "busy", "unknown_body"):
         refuse(scripted, reason)
         assert await engine_of(client) is not None, reason
-    # After the first of these reasons, the client no longer knows the engines.
-    for reason in ("unknown_model", "starting"):
+    for reason in ("unknown_pool", "none_allowed", "unknown_model"):
         refuse(scripted, reason)
-        assert await engine_of(client) is None, reason
+        async with choose(client, BODY, CHAT, engines=["a"]) as request:
+            assert (request.engine, request.reason) == (None, reason)
+    refuse(scripted, "starting")
+    assert await engine_of(client) is None, "the client no longer knows the engines"
 
 
 async def test_an_empty_cluster_leaves_the_engines_for_a_minute(client: Any, scripted: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:

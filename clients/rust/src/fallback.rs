@@ -17,6 +17,8 @@ const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 /// Time after their last listing for which engines serve although the nodes know none. An emptied cluster learns them
 /// again.
 const EMPTY_CLUSTER_GRACE: Duration = Duration::from_secs(60);
+/// The reasons after which an empty list means that no engine of the model is in service.
+const REASONS_WITHOUT_ENGINES: [&str; 3] = ["unknown_model", "no_healthy_engine", "none_allowed"];
 /// Most models with known engines, and most models with a chooser.
 const MAX_MODELS: usize = 1_024;
 /// Matched tokens of a conversation's usual engine. With 2, the chooser leaves it at about twice the others' load.
@@ -100,7 +102,7 @@ impl Fallback {
             let is_expired = response.reason == "no_engine" && now >= known.listed_at + EMPTY_CLUSTER_GRACE;
             if response.engines_version != 0 {
                 known.listed_at = now;
-            } else if is_expired || response.reason == "unknown_model" {
+            } else if is_expired || response.engine.is_some() || REASONS_WITHOUT_ENGINES.contains(&&*response.reason) {
                 state.models.remove(key);
             }
             return;

@@ -184,7 +184,7 @@ impl ChooseApi {
 
 fn apply(ticket: &mut Ticket, event: Event, progress: &Progress) {
     match event {
-        Event::Running => {}
+        Event::Running => ticket.renew(),
         Event::FirstToken => ticket.first_token(),
         Event::Completed => ticket.complete(),
         Event::Failed => {

@@ -141,6 +141,8 @@ pub(crate) struct EngineView {
     is_overdue: bool,
     /// See [`Health::keeps_failing`].
     pub(super) keeps_failing: bool,
+    /// True if only unanswered requests show that it makes no progress.
+    pub(super) is_stall_unconfirmed: bool,
     pub(crate) service: Service,
     /// When the process was last found dead or stuck.
     pub(super) down_at: Option<Instant>,
@@ -281,6 +283,7 @@ impl Engine {
             condition,
             silence: state.health.silence(now),
             keeps_failing: state.health.keeps_failing(),
+            is_stall_unconfirmed: state.health.stall.is_unconfirmed(),
             is_overdue: state.health.is_overdue(now),
             failures: state.outcomes.failures(self.age_us(now)),
             reported_failures: state.reported_outcomes.failures(self.age_us(now)),
@@ -288,6 +291,13 @@ impl Engine {
             down_at: state.health.down_at,
             load: state.load.report(rank),
         }
+    }
+
+    /// Records that one of several ranks has received a prompt with this number of uncached tokens.
+    pub(crate) fn await_rank(&self, rank: u32, tokens: u32) {
+        let mut state = self.state.lock();
+        let prefill = state.health.longest_prefill(tokens, false);
+        state.load.await_rank(rank, prefill);
     }
 
     /// Records a token of a stream.

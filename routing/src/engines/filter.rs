@@ -121,6 +121,12 @@ pub(crate) fn serving(members: &[Arc<Replica>], name: &str) -> Option<Serving> {
             replicas.iter().filter(|one| is_of_model(one)).map(|one| Arc::clone(&one.engine.id)).collect();
         replicas.retain(|replica| is_of_model(replica) || !taken.contains(&replica.engine.id));
     }
+    // No engine that reports can replace these, as when they alone have an adapter. Only their sidecars may have stopped.
+    if replicas.iter().all(|replica| replica.is_gone) {
+        for replica in &mut replicas {
+            Arc::make_mut(replica).is_gone = false;
+        }
+    }
     (!replicas.is_empty()).then_some(Serving { replicas, model, is_adapter })
 }
 
@@ -194,7 +200,7 @@ pub(crate) enum Confidence {
     Works,
     /// It fails more requests than its peers.
     FailsOften,
-    /// The engine has failed a canary.
+    /// The engine has failed a canary, or several requests.
     Ejected,
     /// The engine is draining, or it is registered or listed but its health is unknown.
     Possible,
@@ -226,8 +232,8 @@ impl Filters {
         if candidates.is_empty() { Err(Reason::Busy) } else { Ok(candidates) }
     }
 
-    /// Keeps the replicas of a phase that are most likely to work, but none below `worst`. Failed requests and canaries
-    /// remove at most half, since clients can cause them.
+    /// Keeps the replicas of a phase that are most likely to work, but none below `worst`. Failed or unanswered
+    /// requests and failed canaries remove at most half, since clients can cause them.
     pub(crate) fn best(self, replicas: &[Arc<Replica>], phase: Role, worst: Confidence) -> Replicas {
         self.best_rated(replicas, phase, worst).iter().map(|one| Arc::clone(one.replica)).collect()
     }
@@ -300,6 +306,7 @@ impl Filters {
         match view.condition {
             Condition::Hanging | Condition::Unhealthy | Condition::Asleep | Condition::Paused => Confidence::Broken,
             Condition::Unreachable | Condition::Stopping => Confidence::Unreachable,
+            Condition::NoProgress if view.is_stall_unconfirmed && !replica.has_lost_sidecar() => Confidence::Ejected,
             Condition::NoProgress => Confidence::NoProgress,
             Condition::Ejected => Confidence::Ejected,
             Condition::Healthy if !self.are_ready && replica.is_shutting_down(view, self.now_us) => {

@@ -168,6 +168,8 @@ pub(crate) struct Activity {
     pub(crate) counts_tokens: bool,
     /// True if requests run or wait.
     pub(crate) has_work: bool,
+    /// True if more requests run or wait than at the last probe.
+    pub(crate) has_more_requests: bool,
     /// True if every rank has work, and a counter that would show its progress hasn't risen since the last probe.
     pub(crate) is_stuck: bool,
 }
@@ -262,7 +264,7 @@ impl Health {
         if matches!(found, Condition::Unreachable | Condition::Paused) {
             // The work has ended with the process, or isn't expected to advance.
             self.is_stalled = false;
-            self.stall.are_counters_stuck = false;
+            self.stall.forget_counters();
             self.stall.record_progress();
             self.silent_since = (self.open_requests > 0).then_some(now);
         }
@@ -272,7 +274,7 @@ impl Health {
     pub(super) fn forget_probes(&mut self) {
         self.probed = Condition::Healthy;
         self.timeouts = 0;
-        self.stall.are_counters_stuck = false;
+        self.stall.forget_counters();
     }
 
     /// Records that the engine's process is dead or stuck, without a change of its condition.
@@ -300,7 +302,7 @@ impl Health {
 
     /// Records the engine's metrics.
     pub(crate) fn record_activity(&mut self, activity: Activity, now: Instant) {
-        self.stall.are_counters_stuck = activity.is_stuck;
+        self.stall.record_activity(activity, now);
         if activity.has_advanced {
             self.record_progress(now);
             return;

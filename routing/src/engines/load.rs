@@ -6,9 +6,14 @@ use crate::hit_counts::HitCounts;
 use crate::pick::{LoadReport, Reading, WorkCounters};
 use prefixd_kinds::metrics::{Metrics, RankMetrics};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// Time after which one of several ranks is considered stalled if it has work and shows no progress.
 const RANK_SILENCE_US: u64 = 10_000_000;
+/// Time after the prefill of a request within which its rank must show progress.
+const RANK_PATIENCE_US: u64 = 5_000_000;
+/// Time after which a stalled rank gets one request as a trial.
+const RANK_TRIAL_US: u64 = 30_000_000;
 /// Maximum number of prompt tokens between two readings. More are a fault of the metrics.
 const MAX_NEW_TOKENS: f64 = 1e9;
 /// Time after which the hits of a transferred prompt are no longer expected, because its request has failed or was
@@ -74,6 +79,8 @@ struct Rank {
     hit_rate: HitRate,
     /// Cluster time since which it has had work, and its counters have shown no progress.
     silent_since_us: Option<u64>,
+    /// Cluster time by which it must show progress, because it has received a request since its last progress.
+    due_us: Option<u64>,
     /// Cache hits that transferred prompts have caused, and that haven't been subtracted from the metrics yet.
     repeated_tokens: f64,
     /// Cluster time of the reading before the latest transfer.
@@ -100,7 +107,9 @@ impl Load {
         for (number, now) in metrics.ranks.clone() {
             let mut rank = Rank { hit_rate: HitRate { queried: now.queries(), found: hits(&now) }, ..Rank::default() };
             rank.puller.reading.pulled_tokens = now.pulls.tokens;
-            let has_work = now.running > Some(0.0) || now.waiting > Some(0.0);
+            let has_work = requests(&now) > 0.0;
+            let has_more_requests =
+                earlier.get(&number).is_none_or(|before| requests(&before.metrics) < requests(&now));
             let mut has_advanced = false;
             // Counters that fall belong to another process.
             if let Some(before) = earlier.remove(&number).filter(|before| before.metrics.queries() <= now.queries()) {
@@ -122,12 +131,14 @@ impl Load {
                 if has_work && !has_advanced && now.work_counter.is_some() {
                     rank.silent_since_us = before.silent_since_us.or(Some(read_us));
                 }
+                rank.due_us = before.due_us.filter(|due_us| !has_advanced && (has_work || read_us < *due_us));
             }
             if now.running.is_some() || now.waiting.is_some() {
                 let activity = change.activity.get_or_insert_default();
                 activity.has_advanced |= has_advanced;
                 activity.counts_tokens |= now.work_counter.is_some();
                 activity.has_work |= has_work;
+                activity.has_more_requests |= has_more_requests;
             }
             self.ranks.insert(number, Rank { metrics: now, ..rank });
         }
@@ -181,11 +192,23 @@ impl Load {
         }
     }
 
-    /// True if a rank has work and computes nothing. The progress of other ranks would hide that from the engine's
-    /// health.
+    /// Records that a rank has received a request, whose prefill may take some time.
+    pub(super) fn await_rank(&mut self, number: u32, prefill: Duration) {
+        let Some(rank) = self.ranks.get_mut(&number) else { return };
+        rank.due_us = Some(match rank.due_us {
+            None => self.read_us + prefill.as_micros() as u64 + RANK_PATIENCE_US,
+            Some(due_us) if self.read_us >= due_us + RANK_TRIAL_US => self.read_us,
+            Some(due_us) => due_us,
+        });
+    }
+
+    /// True if a rank has work, and computes nothing for a request. The progress of other ranks would hide that from
+    /// the engine's health. Its gauges alone prove nothing, because they can show work after an abort.
     pub(super) fn is_stalled(&self, number: u32) -> bool {
-        let silent_since_us = self.ranks.get(&number).and_then(|rank| rank.silent_since_us);
-        silent_since_us.is_some_and(|since_us| self.read_us >= since_us + RANK_SILENCE_US)
+        let Some(Rank { silent_since_us: Some(since_us), due_us: Some(due_us), .. }) = self.ranks.get(&number) else {
+            return false;
+        };
+        self.read_us >= since_us + RANK_SILENCE_US && (*due_us..due_us + RANK_TRIAL_US).contains(&self.read_us)
     }
 
     /// Numbers of the ranks, in ascending order; empty if they aren't known.
@@ -256,6 +279,10 @@ impl RankLoad {
             running_tokens: usage * capacity as f64,
         })
     }
+}
+
+fn requests(metrics: &RankMetrics) -> f64 {
+    metrics.running.unwrap_or(0.0) + metrics.waiting.unwrap_or(0.0)
 }
 
 fn hits(metrics: &RankMetrics) -> f64 {
@@ -329,11 +356,33 @@ mod tests {
         let rank = load.of_rank(Some(3)).unwrap();
         assert_eq!((load.ranks(), rank.waiting, rank.hit_rate), (vec![2, 3], Some(3), Some(0.25)));
         assert_eq!(load.of_rank(None), None);
-        for (read_us, generated, is_stalled) in
-            [(2, 6, false), (2 + RANK_SILENCE_US, 6, true), (3 + RANK_SILENCE_US, 7, false)]
-        {
-            load.record(&page(2, 0.3, generated, 10), read_us);
-            assert_eq!(load.is_stalled(3), is_stalled);
+    }
+
+    #[test]
+    fn a_silent_rank_has_stalled_only_if_it_leaves_a_request_unanswered() {
+        let mut load = Load::default();
+        let mut is_stalled_at = |second: u64, generated, prefill_s: Option<u64>| {
+            load.record(&page(1, 0.1, generated, 10), second * 1_000_000);
+            if let Some(seconds) = prefill_s {
+                load.await_rank(3, Duration::from_secs(seconds));
+            }
+            load.is_stalled(3)
+        };
+        for (second, generated, prefill_s, expected) in [
+            (0, 5, None, false),
+            (1, 5, None, false),
+            (100, 5, Some(20), false),
+            (124, 5, Some(60), false),
+            (125, 5, None, true),
+            (154, 5, None, true),
+            (155, 5, None, false),
+            (160, 5, Some(0), true),
+            (161, 6, Some(0), false),
+            (162, 6, None, false),
+            (171, 6, None, false),
+            (172, 6, None, true),
+        ] {
+            assert_eq!(is_stalled_at(second, generated, prefill_s), expected, "at {second} s");
         }
     }
 }

@@ -59,7 +59,7 @@ pub(crate) struct Tenant {
     /// Time of the last request.
     pub(crate) used_at: Mutex<Option<Instant>>,
     pub(crate) frontends: UsedFrontends,
-    /// True once a gateway has reported a first token. Until then, a stream without such a report proves nothing.
+    /// True if the latest stream had a report of its first token. Otherwise a stream without one proves nothing.
     pub(crate) has_first_tokens: AtomicBool,
     index: ReadIndex,
     config: Arc<EngineConfig>,

@@ -41,6 +41,8 @@ pub(crate) struct Ticket {
     api: Api,
     /// False for requests such as `/tokenize`, which an engine answers although it computes nothing.
     is_inference: bool,
+    /// True if a report of the first token is expected.
+    is_stream: bool,
     /// True while the engine's health counts the request as open.
     is_open: bool,
     /// Its number from [`Engine::await_request`], while it is open.
@@ -92,6 +94,9 @@ impl Router {
         let is_stream = summary.is_stream && route.tenant().has_first_tokens.load(Ordering::Relaxed);
         let awaited =
             summary.is_inference.then(|| engine.await_request(most_tokens, tokens_ahead, is_stream)).flatten();
+        if let Some(rank) = first.rank.filter(|_| summary.is_inference) {
+            engine.await_rank(rank, most_tokens);
+        }
         let is_unverified =
             observer == Observer::Gateway && self.pools.config().separates_tenants && engine.is_listed();
         let needs_slot = summary.is_inference && route.replica.slots > 0;
@@ -107,6 +112,7 @@ impl Router {
             is_relayed: false,
             api: summary.api,
             is_inference: summary.is_inference,
+            is_stream,
             is_open: summary.is_inference,
             awaited,
             queue_number,
@@ -218,6 +224,13 @@ impl Ticket {
         ending
     }
 
+    /// Records that the gateway still waits for the end of the response.
+    pub(crate) fn renew(&self) {
+        if let Some(number) = self.awaited {
+            self.engine.health().stall.renew(number);
+        }
+    }
+
     /// Records the first token of a stream.
     pub(crate) fn first_token(&mut self) {
         if !self.is_waiting() {
@@ -238,9 +251,15 @@ impl Ticket {
             return;
         }
         if self.is_waiting() {
+            if self.is_stream {
+                self.assigned.tenant.has_first_tokens.store(false, Ordering::Relaxed);
+            }
             self.record_success();
         } else if self.is_inference {
             self.engine.record_token();
+        }
+        if self.is_inference {
+            self.engine.health().stall.record_whole_response();
         }
         self.state = State::Complete;
         self.assigned.update(&Progress::Ended);

@@ -26,6 +26,8 @@ _OUTAGE_PAUSE_S = 1.0
 """Time for which requests skip the nodes after none of them has answered."""
 _EMPTY_CLUSTER_S = 60.0
 """Time after their last listing for which engines serve although the nodes know none. An emptied cluster learns them again."""
+_REASONS_WITHOUT_ENGINES = ("unknown_model", "no_healthy_engine", "none_allowed")
+"""The reasons after which an empty list means that no engine of the model is in service."""
 _MAX_MODELS = 1024
 """Most models with known engines, and most models with a chooser."""
 _TOKEN_BYTES = 4
@@ -120,11 +122,11 @@ class Choices:
         elif response.engines_version != 0:
             known.listed_at = now
             known.preferred_node = preferred
-        elif response.reason in ("unknown_model", "no_engine"):
+        elif response.HasField("engine") or response.reason in (*_REASONS_WITHOUT_ENGINES, "no_engine"):
             key = _model_key(call, _parse(call.body))
             with self._lock:
                 model = self._models.get(key)
-                if model is not None and (response.reason == "unknown_model" or now >= model.listed_at + _EMPTY_CLUSTER_S):
+                if model is not None and (response.reason != "no_engine" or now >= model.listed_at + _EMPTY_CLUSTER_S):
                     self._models[key] = _Model()
 
     def learn_registered(self, tenant: str, name: str, engines: list[Engine]) -> None:

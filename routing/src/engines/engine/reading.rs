@@ -23,6 +23,8 @@ impl Engine {
                 self.has_peer_tier.store(has_peer_tier, Ordering::Relaxed);
                 counts = state.record_metrics(&metrics, read_us, now);
                 state.reading = Some(LoadReading { kind: state.kind, health, metrics, read_at: now.into_std() });
+            } else {
+                state.health.stall.forget_counters();
             }
             if health == EngineHealth::Unreachable {
                 state.forget_process();

@@ -1,18 +1,21 @@
 //! Recognizes a stalled engine that gets no canaries. Real requests take their place.
 //!
 //! A request is evidence if the engine has made no progress since it was sent, although its prefill must have ended.
-//! An open request counts only if its progress would be visible: it is a stream, or the engine's counters show work
-//! that doesn't advance. Other requests count once their gateway has given up, since a long answer is silent too.
+//! An open request counts only if its progress would be visible: it is a stream, or the engine counts its tokens. Other
+//! requests count once their gateway has given up, since a long answer is silent too.
 //!
-//! A stalled engine is avoided while a peer works. After a pause it gets one request as a trial.
+//! A stalled engine is avoided while a peer works. After a pause it gets one request as a trial, even if its counters
+//! still stand still: an idle engine can have a gauge that shows work.
 
 use crate::engines::backoff::Backoff;
-use crate::engines::health::MAX_SILENCE;
+use crate::engines::health::{Activity, MAX_SILENCE};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Requests that show a stall. A stream on which a gateway has waited in vain and then given up counts twice.
+/// Evidence that shows a stall. A request counts once if it is overdue, and once if it is lost.
 const NEEDED_EVIDENCE: u32 = 2;
+/// Silence after which a request is overdue if its gateway gives up, and lost if the engine's counters don't show it.
+const LONG_SILENCE: Duration = Duration::from_secs(6);
 /// A gateway that gives up sooner after the prefill says nothing about the engine.
 const MIN_WAIT: Duration = Duration::from_millis(500);
 /// Maximum number of requests that are remembered.
@@ -25,10 +28,14 @@ type TrialBackoff = Backoff<10, 30>;
 struct Unanswered {
     number: u64,
     sent_at: Instant,
-    /// The longest time until the engine has computed this prompt or an earlier one.
-    prefill: Duration,
+    /// The latest time at which the engine has computed or dropped this prompt, unless earlier ones delay it.
+    computed_at: Instant,
     /// True if its gateway will report its first token.
     is_stream: bool,
+    /// True if its gateway has reported that it still waits. A caller of `Choose` may send no request at all.
+    is_awaited: bool,
+    /// True if the engine's number of requests has risen since.
+    is_received: bool,
     abandoned_at: Option<Instant>,
 }
 
@@ -39,7 +46,9 @@ pub(crate) struct Stall {
     requests: Vec<Unanswered>,
     next_number: u64,
     /// True if the engine's latest counters show work and no progress.
-    pub(super) are_counters_stuck: bool,
+    are_counters_stuck: bool,
+    /// When the engine's count of generated tokens was last read.
+    counted_at: Option<Instant>,
     /// Set from a verdict until the engine's next progress.
     backoff: Option<TrialBackoff>,
     has_working_peer: bool,
@@ -50,8 +59,12 @@ pub(crate) struct Stall {
 impl Stall {
     /// True if the engine should get no requests.
     pub(super) fn is_avoided(&self) -> bool {
-        let is_waiting = |backoff: &TrialBackoff| backoff.is_active() || self.are_counters_stuck;
-        self.has_working_peer && self.backoff.as_ref().is_some_and(is_waiting)
+        self.has_working_peer && self.backoff.as_ref().is_some_and(TrialBackoff::is_active)
+    }
+
+    /// True if the engine is avoided only because of requests, which may have been silent on any engine.
+    pub(crate) fn is_unconfirmed(&self) -> bool {
+        self.is_avoided() && !self.are_counters_stuck
     }
 
     /// True if no request was sent since the engine's last progress.
@@ -72,34 +85,62 @@ impl Stall {
             self.requests.remove(silent);
         }
         self.next_number += 1;
-        let prefill = self.requests.last().map_or(prefill, |earlier| earlier.prefill.max(prefill));
         self.requests.push(Unanswered {
             number: self.next_number,
             sent_at: now,
-            prefill,
+            computed_at: now + prefill,
             is_stream,
+            is_awaited: false,
+            is_received: false,
             abandoned_at: None,
         });
         Some(self.next_number)
+    }
+
+    /// Records that the gateway of a request still waits for it.
+    pub(crate) fn renew(&mut self, number: u64) {
+        if let Some(request) = self.requests.iter_mut().find(|one| one.number == number) {
+            request.is_awaited = true;
+        }
+    }
+
+    /// Records the engine's metrics.
+    pub(super) fn record_activity(&mut self, activity: Activity, now: Instant) {
+        self.are_counters_stuck = activity.is_stuck;
+        self.counted_at = activity.counts_tokens.then_some(now);
+        for request in &mut self.requests {
+            request.is_received |= activity.has_more_requests;
+        }
+    }
+
+    /// Records that the engine's latest counters no longer apply.
+    pub(crate) fn forget_counters(&mut self) {
+        self.are_counters_stuck = false;
     }
 
     /// Records the end of a request. `is_abandoned` is true if its gateway has stopped waiting for the engine.
     pub(crate) fn end(&mut self, number: u64, is_abandoned: bool, now: Instant) {
         let Some(position) = self.requests.iter().position(|one| one.number == number) else { return };
         let request = &mut self.requests[position];
-        if is_abandoned && now >= request.sent_at + request.prefill + MIN_WAIT {
+        // Gateways that keep giving up during the prefill get no answers either, however slow the engine has been.
+        if is_abandoned && now >= (request.computed_at + MIN_WAIT).min(request.sent_at + MAX_SILENCE) {
             request.abandoned_at = Some(now);
+            request.computed_at = request.computed_at.min(now);
         } else {
             self.requests.remove(position);
         }
     }
 
-    /// Records that the engine has computed something. The counters outrank a gateway's report, because the Responses
-    /// API begins a stream before the engine has computed anything.
+    /// Records that the engine has computed something. The counters outrank a gateway's first token, because the
+    /// Responses API begins a stream before the engine has computed anything.
     pub(super) fn record_progress(&mut self) {
-        if self.are_counters_stuck {
-            return;
+        if !self.are_counters_stuck {
+            self.record_whole_response();
         }
+    }
+
+    /// Records a whole response, which outranks the counters.
+    pub(crate) fn record_whole_response(&mut self) {
         self.requests.clear();
         if self.backoff.take().is_some() {
             self.unshared = Some(false);
@@ -123,7 +164,7 @@ impl Stall {
     /// Judges an engine that is suspected. If none of its peers works either, the cause is probably elsewhere.
     pub(crate) fn review(&mut self, has_working_peer: bool, now: Instant) {
         self.has_working_peer = has_working_peer;
-        let is_overdue = |first: &Unanswered| now >= first.sent_at + first.prefill + MAX_SILENCE;
+        let is_overdue = |first: &Unanswered| now >= first.computed_at + MAX_SILENCE;
         if has_working_peer && self.requests.first().is_some_and(is_overdue) && self.evidence(now) >= NEEDED_EVIDENCE {
             self.avoid();
             self.unshared = Some(true);
@@ -138,10 +179,19 @@ impl Stall {
 
     fn evidence(&self, now: Instant) -> u32 {
         let mut evidence = 0;
+        let mut busy_until = None;
         for request in &self.requests {
-            let is_overdue = request.abandoned_at.unwrap_or(now) >= request.sent_at + request.prefill + MAX_SILENCE;
-            evidence += u32::from(is_overdue && (request.is_stream || self.are_counters_stuck));
-            evidence += u32::from(request.abandoned_at.is_some());
+            let computed_at = request.computed_at.max(busy_until.unwrap_or(request.sent_at));
+            busy_until = Some(computed_at);
+            let is_abandoned = request.abandoned_at.is_some();
+            let silence = request.abandoned_at.unwrap_or(now).saturating_duration_since(computed_at);
+            let counted_at = self.counted_at.filter(|_| request.is_awaited || self.are_counters_stuck);
+            let counted_silence = counted_at.map_or(Duration::ZERO, |at| silence.min(at - computed_at));
+
+            let visible_silence = if request.is_stream { silence } else { counted_silence };
+            let is_overdue = visible_silence >= MAX_SILENCE || is_abandoned && silence >= LONG_SILENCE;
+            let is_lost = is_abandoned || request.is_awaited && !request.is_received && counted_silence >= LONG_SILENCE;
+            evidence += u32::from(is_overdue) + u32::from(is_lost);
         }
         evidence
     }

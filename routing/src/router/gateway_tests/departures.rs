@@ -128,3 +128,16 @@ async fn an_engine_without_an_address_is_gone_like_any_other_and_replaces_none_t
     sleep(40 * SECOND).await;
     assert_eq!(site.chosen().await, "a staying");
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_only_engine_with_an_adapter_serves_it_while_its_sidecar_restarts() {
+    let mut site = Site::with_engines(&["a", "b"]);
+    let mut plain = site.index.view().engine(&replica_id("t", "a")).unwrap().engine.registration;
+    plain.info.adapters.clear();
+    plain.number = site.index.applied_index() + 1;
+    site.apply(Command::RegisterEngine(Box::new(plain)));
+    site.leave("b");
+    assert_eq!(site.chosen().await, "a");
+    assert_eq!(&*site.route(&json!({"model": "sql", "prompt": "hi"})).await.replica.id, "b");
+    assert_eq!(site.router.engines_of_model("t", None, "sql").len(), 1);
+}

@@ -60,6 +60,7 @@ async fn requests_that_their_gateways_give_up_show_a_stall() {
         (true, 5, 1, "b"),
         (false, 5, 1, ""),
         (false, 5, 2, "b"),
+        (false, 7, 1, "b"),
         (true, 1, 1, ""),
         (true, 0, 9, ""),
         (true, 1, 3, "b"),
@@ -102,9 +103,75 @@ async fn counters_that_stand_still_outrank_the_reports_of_gateways() {
     let mut tickets = [site.send("b", 100, false).await, site.send("b", 100, true).await];
     tickets[1].first_token();
     assert_eq!(site.stalled_after(3).await, "b");
-    assert_eq!(site.stalled_after(100).await, "b", "it needs no trial");
     generate(20);
     assert_eq!(site.stalled_after(1).await, "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_request_shows_a_stall_if_its_gateway_waits_and_the_counters_never_show_it() {
+    for (case, expected) in [("frozen", "b"), ("never sent", ""), ("long prefill", ""), ("sidecar killed", "")] {
+        let (site, [_a, b]) = Site::with_sidecars().await;
+        sleep(2 * SECOND).await;
+        let ticket = site.send("b", 100, false).await;
+        if case != "never sent" {
+            ticket.renew();
+        }
+        b.change(|reading| reading.ranks[0].running_requests = Some((case == "long prefill").into()));
+        let _b = (case != "sidecar killed").then_some(b);
+        assert_eq!(site.stalled_after(4).await, "", "{case}");
+        assert_eq!(site.stalled_after(3).await, expected, "{case}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_gauge_that_is_stuck_keeps_no_working_engine_out() {
+    for sign in ["trial", "whole response", "first token without metrics"] {
+        let (site, [_a, b]) = Site::with_sidecars().await;
+        b.change(|reading| reading.ranks[0].running_requests = Some(2));
+        let mut tickets = [site.send("b", 100, true).await, site.send("b", 100, true).await];
+        assert_eq!(site.stalled_after(4).await, "b");
+        match sign {
+            "trial" => sleep(10 * SECOND).await,
+            "whole response" => tickets[0].complete(),
+            _ => {
+                b.change(|reading| reading.ranks.clear());
+                sleep(2 * SECOND).await;
+                tickets[0].first_token();
+            }
+        }
+        assert_eq!(site.stalled_after(0).await, "", "{sign}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_hangs_everywhere_leaves_half_of_the_engines_unless_their_counters_are_stuck() {
+    for (running, expected) in [(0, 2), (1, 1)] {
+        let (mut site, [_a, b]) = Site::with_sidecars().await;
+        let sidecars = [b, site.start_sidecar("c"), site.start_sidecar("d")];
+        for sidecar in &sidecars {
+            sidecar.change(|reading| reading.ranks[0].running_requests = Some(running));
+        }
+        sleep(SECOND).await;
+        let mut tickets = Vec::new();
+        for replica in ["b", "c", "d"] {
+            tickets.push(site.send(replica, 100, true).await);
+        }
+        sleep(6 * SECOND).await;
+        tickets.iter_mut().for_each(Ticket::abandon);
+        assert_eq!(site.stalled_after(0).await, "b c d");
+        assert_eq!(site.chosen().await.split(' ').count(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn prompts_that_their_gateways_give_up_explain_no_further_silence() {
+    for tokens in [100, 30_000] {
+        let (site, _) = Site::with_sidecars().await;
+        let mut tickets = [site.send("b", 30_000, false).await, site.send("b", tokens, false).await];
+        sleep(5 * SECOND).await;
+        tickets.iter_mut().for_each(Ticket::abandon);
+        assert_eq!(site.stalled_after(3).await, "b", "{tokens}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -120,10 +187,14 @@ async fn no_engine_is_avoided_while_all_are_silent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn streams_prove_nothing_if_no_gateway_reports_first_tokens() {
+async fn streams_prove_nothing_if_the_gateways_report_no_first_tokens() {
     let site = Site::with_engines(&["a", "b"]);
-    let _tickets = [site.send("b", 100, true).await, site.send("b", 100, true).await];
-    assert_eq!(site.stalled_after(60).await, "");
+    for _ in 0..2 {
+        let mut tickets = [site.send("b", 100, true).await, site.send("b", 100, true).await];
+        assert_eq!(site.stalled_after(60).await, "");
+        site.send("a", 100, true).await.first_token();
+        tickets.iter_mut().for_each(Ticket::complete);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -78,7 +78,7 @@ impl SeenRegistrations {
         for one in current.iter() {
             ids.insert(&one.record.registration.id);
             places.insert((&one.engine.id, one.record.registration.info.rank));
-            self.record(one, applied_index, || scan.latest_other_epoch(&index.view, &one.record));
+            self.record(one, applied_index, || scan.latest_other_epoch(&index.view, &one.record, one.last_report_us));
         }
         (self.updated_us, self.applied_index) = (index.now_us, applied_index);
 
@@ -88,8 +88,9 @@ impl SeenRegistrations {
             if ids.contains(id) {
                 return true;
             }
-            let record = &seen.former.record;
-            seen.has_successor |= scan.latest_other_epoch(&index.view, record) > seen.shared_until_epoch;
+            let Former { record, last_report_us, .. } = &seen.former;
+            seen.has_successor |=
+                scan.latest_other_epoch(&index.view, record, *last_report_us) > seen.shared_until_epoch;
             let is_replaced = places.contains(&(&seen.engine.id, record.registration.info.rank));
             let is_kept = !is_replaced && seen.is_worth_keeping() && count < MAX_FORMER;
             count += usize::from(is_kept);

@@ -26,13 +26,15 @@ struct Scan {
 }
 
 impl IndexScan {
-    /// The latest epoch in which another tenant or model has registered the address of an engine; 0 if none has.
-    pub(super) fn latest_other_epoch(&self, view: &View, engine: &RegisteredEngine) -> u64 {
+    /// The latest epoch in which another tenant or model has registered the address of an engine; 0 if none has. A
+    /// registration counts only if it was made or has reported since the cluster time `since_us`.
+    pub(super) fn latest_other_epoch(&self, view: &View, engine: &RegisteredEngine, since_us: u64) -> u64 {
         let own = &engine.registration.id;
         let scan = self.current(view);
         let at_address = address_of(engine).and_then(|address| scan.by_address.get(&address)).into_iter().flatten();
         let others = at_address.filter(|(id, _)| id.tenant != own.tenant || id.model != own.model);
-        others.map(|(_, epoch)| *epoch).max().unwrap_or(0)
+        let is_later = |id| view.engine(id).is_some_and(|other| other.state.last_report_us >= since_us);
+        others.filter(|(id, _)| is_later(id)).map(|(_, epoch)| *epoch).max().unwrap_or(0)
     }
 
     /// Describes a tenant's unregistered replicas as if they had registered without an address. `block_tokens` is the

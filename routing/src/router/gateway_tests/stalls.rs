@@ -102,7 +102,7 @@ async fn counters_that_stand_still_outrank_the_reports_of_gateways() {
     sleep(2 * SECOND).await;
     let mut tickets = [site.send("b", 100, false).await, site.send("b", 100, true).await];
     tickets[1].first_token();
-    assert_eq!(site.stalled_after(3).await, "b");
+    assert_eq!(site.stalled_after(4).await, "b");
     generate(20);
     assert_eq!(site.stalled_after(1).await, "");
 }

@@ -14,7 +14,7 @@ mod recent_prompts;
 mod system_prompts;
 mod turns;
 
-pub(crate) use placements::{Placed, PreviousTurn, SentPrefix};
+pub(crate) use placements::{Outcome, Placed, PreviousTurn, SentPrefix};
 
 use crate::MemoryLimits;
 use crate::engines::pool::Replica;
@@ -135,6 +135,16 @@ pub(crate) enum Need {
     Prediction,
     /// The caller waits for them.
     TokenIds,
+}
+
+/// How much of a prompt the index is expected to show on the replica that receives it.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Coverage {
+    Whole,
+    /// The replica doesn't report all blocks, or some turns weren't tokenized.
+    Partial,
+    /// The replica reports its blocks, but the node may not know their tokens; see [`SentPrefix::is_unseen`].
+    Unseen,
 }
 
 /// Recognizes the prompts of all tenants, within one limit of memory.
@@ -280,19 +290,18 @@ impl Identifier {
     }
 
     /// Records that a replica gets a prompt. `known` has the blocks of each sequence; if it is empty, the prompt isn't
-    /// added to the replica's latest prompts. `is_indexed` is true if the index will show the prompt there. Returns the
-    /// placements, for [`Identifier::withdraw`].
+    /// added to the replica's latest prompts. Returns the placements, for [`Identifier::withdraw`].
     pub(crate) fn record(
         &self,
         scheme: &BlockScheme,
         prompt: &Prompt,
         known: &[PromptBlocks],
         replica: &Replica,
-        is_indexed: bool,
+        coverage: Coverage,
         now_us: u64,
     ) -> Placed {
         let scope = scheme.scope;
-        let mut placed = Placed { replica: Arc::clone(&replica.key), keys: Vec::new() };
+        let mut placed = Placed::new(Arc::clone(&replica.key), now_us, coverage == Coverage::Unseen);
         if replica.engine.kind().profile().keeps_only_latest_prompt {
             self.placements.record_latest(scope, &mut placed, now_us);
         }
@@ -302,9 +311,9 @@ impl Identifier {
         for (sequence, known) in prompt.sequences.iter().zip(known) {
             self.record_recent(scheme, sequence, known, replica);
         }
-        let message = || Kind::Placements(placed.message());
+        let message = || Kind::Placements(placed.message(now_us));
         // Without the index, only the placements lead the next turn to the replica, and that turn may follow at once.
-        if is_indexed {
+        if coverage == Coverage::Whole {
             self.outbox.publish_deferred("", message);
         } else {
             self.outbox.publish("", message);
@@ -333,9 +342,22 @@ impl Identifier {
 
     /// Takes back, on all nodes, the placements of a prompt that its replica has failed.
     pub(crate) fn withdraw(&self, placed: &Placed) {
-        let message = live::Placements { withdrawn: true, ..placed.message() };
+        _ = placed.outcome.set(Outcome::Failed);
+        let message = live::Placements { withdrawn: true, ..placed.message(0) };
         self.hear_placements(&message, 0);
         self.outbox.publish("", || Kind::Placements(message));
+    }
+
+    /// Sets [`SentPrefix::is_unseen`] for the placements of a prompt, on all nodes.
+    pub(crate) fn set_unseen(&self, placed: &mut Placed, is_unseen: bool, now_us: u64) {
+        if self.placements.set_unseen(placed, is_unseen, now_us) {
+            self.outbox.publish("", || Kind::Placements(placed.message(now_us)));
+        }
+    }
+
+    /// False if the index has shown all prompts that the nodes have tokenized, or is about to.
+    pub(crate) fn may_have_unseen(&self, now_us: u64) -> bool {
+        self.placements.may_be_unseen(now_us)
     }
 
     /// Visits all placements, in messages of limited size.

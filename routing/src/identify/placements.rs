@@ -6,7 +6,9 @@ use crate::recent::Recent;
 use crate::request::prompt::Digests;
 use prefixd_routing_protocols::live::{self, Placement};
 use std::cmp::Reverse;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_128;
 
 /// Memory of one prefix.
@@ -21,17 +23,40 @@ const SEARCHED_AT_END: usize = 512;
 const MIN_SHARED_BYTES: usize = 1 << 10;
 /// Maximum number of placements in one update of the live state.
 const PLACEMENTS_PER_MESSAGE: usize = 256;
+/// Time by which the nodes may disagree about when a prompt was sent.
+const SENT_TOLERANCE_US: u64 = 2_000_000;
 
-/// Key of a replica, and when it received the prompt.
-type Holder = (Arc<str>, u64);
+/// A replica that has received a prefix.
+#[derive(Clone)]
+struct Holder {
+    /// Key of the replica.
+    replica: Arc<str>,
+    sent_us: u64,
+    /// See [`SentPrefix::is_unseen`].
+    is_unseen: bool,
+}
 
 /// Replicas by the prefixes of their prompts.
-pub(super) struct Placements(Recent<Key, Arc<[Holder]>>);
+pub(super) struct Placements {
+    holders: Recent<Key, Arc<[Holder]>>,
+    /// Cluster time at which the last unseen placement expires.
+    unseen_until_us: AtomicU64,
+}
 
 /// The prefixes of one request that were recorded for its replica.
+#[derive(Clone)]
 pub(crate) struct Placed {
-    pub(super) replica: Arc<str>,
-    pub(super) keys: Vec<Key>,
+    holder: Holder,
+    keys: Vec<Key>,
+    /// Clones share the value.
+    pub(crate) outcome: Arc<OnceLock<Outcome>>,
+}
+
+/// What a replica has done with a prompt.
+#[derive(Copy, Clone)]
+pub(crate) enum Outcome {
+    Computed(Instant),
+    Failed,
 }
 
 /// The longest prefix of a prompt that a replica has received.
@@ -42,6 +67,8 @@ pub(crate) struct SentPrefix {
     pub(crate) share: f64,
     /// Cluster time in microseconds.
     pub(crate) sent_us: u64,
+    /// True if the index hasn't shown the prompt's blocks on the replica, so that their absence is no eviction.
+    pub(crate) is_unseen: bool,
 }
 
 /// The replica that received the previous turn of a conversation.
@@ -55,38 +82,58 @@ pub(crate) struct PreviousTurn {
 }
 
 impl Placed {
+    pub(super) fn new(replica: Arc<str>, sent_us: u64, is_unseen: bool) -> Self {
+        Self { holder: Holder { replica, sent_us, is_unseen }, keys: Vec::new(), outcome: Arc::default() }
+    }
+
     /// The same for other nodes.
-    pub(super) fn message(&self) -> live::Placements {
-        let placements = self.keys.iter().map(|key| message(*key, &self.replica, 0)).collect();
+    pub(super) fn message(&self, now_us: u64) -> live::Placements {
+        let placements = self.keys.iter().map(|key| message(*key, &self.holder, now_us)).collect();
         live::Placements { placements, withdrawn: false }
     }
 }
 
 impl Placements {
     pub(super) fn new(max_bytes: usize) -> Self {
-        Self(Recent::new(max_bytes / BEGINNING_BYTES))
+        Self { holders: Recent::new(max_bytes / BEGINNING_BYTES), unseen_until_us: AtomicU64::new(0) }
     }
 
     /// Records that a replica received a prompt. Stores the whole prompt's digest for the next turn, and some prefixes
     /// that other prompts may share.
     pub(super) fn record(&self, scope: u64, digests: &Digests, placed: &mut Placed, now_us: u64) {
         for (key, _) in sampled(scope, digests, 2) {
-            self.insert(key, (Arc::clone(&placed.replica), now_us), now_us);
+            self.insert(key, placed.holder.clone(), now_us);
             placed.keys.push(key);
         }
     }
 
     /// Records the time of a replica's latest prompt, for [`Placements::share_of_latest`].
     pub(super) fn record_latest(&self, scope: u64, placed: &mut Placed, now_us: u64) {
-        let key = latest_key(scope, &placed.replica);
-        self.insert(key, (Arc::clone(&placed.replica), now_us), now_us);
+        let key = latest_key(scope, &placed.holder.replica);
+        self.insert(key, placed.holder.clone(), now_us);
         placed.keys.push(key);
+    }
+
+    /// Sets [`SentPrefix::is_unseen`] for the prefixes of a request. Returns true if that is a change.
+    pub(super) fn set_unseen(&self, placed: &mut Placed, is_unseen: bool, now_us: u64) -> bool {
+        if std::mem::replace(&mut placed.holder.is_unseen, is_unseen) == is_unseen {
+            return false;
+        }
+        for key in &placed.keys {
+            self.insert(*key, placed.holder.clone(), now_us);
+        }
+        true
+    }
+
+    /// False if no placement is unseen.
+    pub(super) fn may_be_unseen(&self, now_us: u64) -> bool {
+        now_us < self.unseen_until_us.load(Ordering::Relaxed)
     }
 
     /// The share of a prompt's text that the latest prompt of a replica began with.
     pub(super) fn share_of_latest(&self, scope: u64, digests: &Digests, replica: &str) -> Option<f64> {
         let sent_us =
-            |key: &Key| self.0.get(key)?.iter().find(|(holder, _)| **holder == *replica).map(|(_, at_us)| *at_us);
+            |key: &Key| self.holders.get(key)?.iter().find(|one| *one.replica == *replica).map(|one| one.sent_us);
         let latest_us = sent_us(&latest_key(scope, replica))?;
         let (_, bytes) = sampled(scope, digests, SEARCHED_AT_END).find(|(key, _)| sent_us(key) >= Some(latest_us))?;
         Some(bytes as f64 / digests.end.bytes.max(1) as f64)
@@ -95,7 +142,8 @@ impl Placements {
     /// Records a placement that a peer has published.
     pub(super) fn hear(&self, placement: &Placement, now_us: u64) {
         if let Some(digest) = read_digest(&placement.digest) {
-            let holder = (placement.replica.as_str().into(), now_us.saturating_sub(placement.age_us));
+            let sent_us = now_us.saturating_sub(placement.age_us);
+            let holder = Holder { replica: placement.replica.as_str().into(), sent_us, is_unseen: placement.is_unseen };
             self.insert((placement.scope, digest), holder, now_us);
         }
     }
@@ -103,20 +151,19 @@ impl Placements {
     /// Forgets that a replica received a prefix.
     pub(super) fn withdraw(&self, placement: &Placement) {
         let Some(digest) = read_digest(&placement.digest) else { return };
-        self.0.update((placement.scope, digest), |holders| {
+        self.holders.update((placement.scope, digest), |holders| {
             let holders = holders.into_iter().flat_map(|holders| holders.iter());
-            holders.filter(|(replica, _)| **replica != *placement.replica).cloned().collect()
+            holders.filter(|holder| *holder.replica != *placement.replica).cloned().collect()
         });
     }
 
     /// Visits the placements that haven't expired, in messages of limited size.
     pub(super) fn for_each_message(&self, now_us: u64, mut visit: impl FnMut(live::Placements)) {
         let mut next = live::Placements::default();
-        for (key, holders) in self.0.iter() {
-            for (replica, sent_us) in holders.iter() {
-                let age_us = now_us.saturating_sub(*sent_us);
-                if age_us <= EXPIRE_US {
-                    next.placements.push(message(key, replica, age_us));
+        for (key, holders) in self.holders.iter() {
+            for holder in holders.iter() {
+                if now_us <= holder.sent_us + EXPIRE_US {
+                    next.placements.push(message(key, holder, now_us));
                 }
                 if next.placements.len() == PLACEMENTS_PER_MESSAGE {
                     visit(std::mem::take(&mut next));
@@ -129,18 +176,22 @@ impl Placements {
     }
 
     fn insert(&self, key: Key, holder: Holder, now_us: u64) {
-        self.0.remove_expired(&key, |holders| holders.iter().all(|(_, sent_us)| now_us > sent_us + EXPIRE_US));
-        self.0.update(key, |holders| {
-            let is_replaced = |(replica, sent_us): &Holder| *replica == holder.0 && *sent_us <= holder.1;
+        if holder.is_unseen {
+            self.unseen_until_us.fetch_max(holder.sent_us + EXPIRE_US, Ordering::Relaxed);
+        }
+        self.holders.remove_expired(&key, |holders| holders.iter().all(|one| now_us > one.sent_us + EXPIRE_US));
+        self.holders.update(key, |holders| {
+            let is_replaced = |one: &Holder| one.replica == holder.replica && one.sent_us <= holder.sent_us;
             if holders.is_none_or(|holders| holders.iter().all(is_replaced)) {
                 return Arc::new([holder]);
             }
             let mut holders = holders.map(|holders| holders.to_vec()).unwrap_or_default();
-            match holders.iter_mut().find(|(replica, _)| *replica == holder.0) {
-                Some((_, sent_us)) => *sent_us = holder.1.max(*sent_us),
+            match holders.iter_mut().find(|one| one.replica == holder.replica) {
+                Some(newer) if newer.sent_us > holder.sent_us + SENT_TOLERANCE_US => {}
+                Some(one) => *one = Holder { sent_us: holder.sent_us.max(one.sent_us), ..holder },
                 None => holders.push(holder),
             }
-            holders.sort_by_key(|(_, sent_us)| Reverse(*sent_us));
+            holders.sort_by_key(|one| Reverse(one.sent_us));
             holders.truncate(MAX_HOLDERS);
             holders.into()
         });
@@ -149,21 +200,21 @@ impl Placements {
     /// The replica that last received the longest known prefix of a prompt, if that prefix has at least `min_bytes`.
     pub(super) fn longest(&self, scope: u64, digests: &Digests, min_bytes: usize, now_us: u64) -> Option<PreviousTurn> {
         let mut beginnings = sampled(scope, digests, SEARCHED_AT_END).take_while(|(_, bytes)| *bytes >= min_bytes);
-        let holders = beginnings.find_map(|(key, _)| self.0.get(&key).filter(|holders| !holders.is_empty()))?;
-        let (replica, sent_us) = holders.first()?.clone();
-        let partner = holders.get(1).map(|(replica, _)| Arc::clone(replica));
+        let holders = beginnings.find_map(|(key, _)| self.holders.get(&key).filter(|holders| !holders.is_empty()))?;
+        let Holder { replica, sent_us, .. } = holders.first()?.clone();
+        let partner = holders.get(1).map(|holder| Arc::clone(&holder.replica));
         (now_us <= sent_us + EXPIRE_US).then_some(PreviousTurn { replica, partner, sent_us })
     }
 
-    /// The replicas that received a prefix of a prompt.
+    /// The replicas that received a prefix of a prompt: the longest prefix first, and then the latest.
     pub(super) fn find(&self, scope: u64, digests: &Digests, now_us: u64) -> Vec<SentPrefix> {
         let mut found: Vec<SentPrefix> = Vec::new();
         for (key, bytes) in sampled(scope, digests, SEARCHED_AT_END) {
-            let Some(holders) = self.0.get(&key) else { continue };
-            for (replica, sent_us) in holders.iter() {
+            let Some(holders) = self.holders.get(&key) else { continue };
+            for &Holder { ref replica, sent_us, is_unseen } in holders.iter() {
                 if now_us <= sent_us + EXPIRE_US && found.iter().all(|other| other.replica != *replica) {
                     let share = bytes as f64 / digests.end.bytes.max(1) as f64;
-                    found.push(SentPrefix { replica: Arc::clone(replica), share, sent_us: *sent_us });
+                    found.push(SentPrefix { replica: Arc::clone(replica), share, sent_us, is_unseen });
                 }
             }
         }
@@ -175,8 +226,14 @@ fn latest_key(scope: u64, replica: &str) -> Key {
     (scope, xxh3_128(replica.as_bytes()))
 }
 
-fn message((scope, digest): Key, replica: &str, age_us: u64) -> Placement {
-    Placement { scope, digest: digest.to_be_bytes().into(), replica: replica.to_owned(), age_us }
+fn message((scope, digest): Key, holder: &Holder, now_us: u64) -> Placement {
+    Placement {
+        scope,
+        digest: digest.to_be_bytes().into(),
+        replica: holder.replica.to_string(),
+        age_us: now_us.saturating_sub(holder.sent_us),
+        is_unseen: holder.is_unseen,
+    }
 }
 
 /// Keys and sizes of some checkpoints, the longest first: the last `at_end`, those at powers of two, and the end of the
@@ -206,12 +263,13 @@ mod tests {
         let mut now_us = 0;
         for digest in 0..5 * per_period {
             now_us += EXPIRE_US / per_period;
-            placements.hear(&message((0, digest.into()), "a", 0), now_us);
+            let holder = Holder { replica: "a".into(), sent_us: now_us, is_unseen: false };
+            placements.hear(&message((0, digest.into()), &holder, now_us), now_us);
         }
         let mut current = 0;
         placements.for_each_message(now_us, |message| current += message.placements.len() as u64);
         assert_eq!(current, per_period + 1);
-        let stored = placements.0.iter().count() as u64;
+        let stored = placements.holders.iter().count() as u64;
         assert!(stored < per_period * 11 / 10, "{stored}");
     }
 }

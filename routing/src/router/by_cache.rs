@@ -3,10 +3,10 @@
 
 use crate::engines::pool::RegisteredModel;
 use crate::identify::blocks::BlockScheme;
-use crate::identify::{ESTIMATE_MARGIN, Identified, Need, PromptBlocks};
+use crate::identify::{Coverage, ESTIMATE_MARGIN, Identified, Need, PromptBlocks};
 use crate::journal::{Evidence, Outline};
 use crate::pick::{Claim, HashedPrefix, Progress, Request};
-use crate::request::prompt::{MAX_PROMPTS, Prompt, Sequence};
+use crate::request::prompt::{Content, MAX_PROMPTS, Prompt, Sequence};
 use crate::router::Router;
 use crate::router::choose::Round;
 use crate::router::policy::session_hashes;
@@ -15,6 +15,7 @@ use crate::router::resolve::Resolved;
 use crate::router::route::PromptRecords;
 use crate::router::select::{Candidates, Matches};
 use crate::router::selection::Selection;
+use crate::router::sighting::Sighting;
 use crate::router::steps::limit_prefill_engines;
 use crate::router::waiting::{NoRoute, claim_of_prompt, claim_of_size};
 use crate::{Freshness, IndexView, Reason};
@@ -58,7 +59,8 @@ impl Router {
         {
             call.lookup.get_or_init(|| identified.lookup(model));
         }
-        let records = self.record_choice(resolved, identified, candidates, &selection, index.now_us);
+        let is_located = matches.first().is_some_and(|first| first.known.is_exact);
+        let records = self.record_choice(resolved, identified, candidates, &selection, is_located, index.now_us);
         Ok((selection, records))
     }
 
@@ -107,7 +109,8 @@ impl Router {
             let blocks = blocks.clone().for_lookup(prompt, scheme, resolved.request.is_proxied());
             if prompt.reads_cache {
                 let placements = || self.identifier.placements(scheme, sequence, now_us);
-                matches.push(candidates.matches(index, blocks, placements).with_digests(&sequence.digests));
+                let may_differ = !has_token_ids(sequence) && self.identifier.may_have_unseen(now_us);
+                matches.push(candidates.matches(index, blocks, may_differ, placements).with_digests(&sequence.digests));
             } else {
                 matches.push(Matches::none(blocks));
             }
@@ -156,19 +159,28 @@ impl Router {
         Ok(selection)
     }
 
-    /// Records where a prompt goes, for session affinity and for the journal.
+    /// Records where a prompt goes, for session affinity and for the journal. `is_located` is true if its blocks are
+    /// taken to be the engines' blocks.
     fn record_choice(
         &self,
         resolved: &Resolved<'_>,
         identified: IdentifiedPrompt<'_>,
         candidates: &Candidates,
         selection: &Selection,
+        is_located: bool,
         now_us: u64,
     ) -> PromptRecords {
         let request = resolved.request;
         let IdentifiedPrompt { prompt, first, first_blocks, scheme, found, .. } = identified;
-        let is_indexed = first_blocks.is_covered_by_index() && !selection.is_estimate;
-        let place_on = |replica| self.identifier.record(&scheme, prompt, &found.sequences, replica, is_indexed, now_us);
+        let needs_sighting = selection.computing().is_cache_known && !has_token_ids(first);
+        let coverage = if needs_sighting && !is_located {
+            Coverage::Unseen
+        } else if first_blocks.is_covered_by_index() && !selection.is_estimate {
+            Coverage::Whole
+        } else {
+            Coverage::Partial
+        };
+        let place_on = |replica| self.identifier.record(&scheme, prompt, &found.sequences, replica, coverage, now_us);
         let will_be_sent = !request.is_dry_run;
         let has_decoder = selection.plan.prefill().is_some();
         let decoder_placements = (will_be_sent && has_decoder).then(|| place_on(&selection.replica));
@@ -200,8 +212,20 @@ impl Router {
                 tokenized: Arc::new(found.tokenized.map(OnceLock::from).unwrap_or_default()),
             }));
         }
+        let sighting = placements.as_ref().filter(|_| needs_sighting).map(|placed| Sighting {
+            identifier: Arc::clone(&self.identifier),
+            index: Arc::clone(&self.index),
+            permits: Arc::clone(&self.sightings),
+            replica: Arc::clone(selection.computing()),
+            scheme: scheme.clone(),
+            max_cached_tokens: prompt.max_cached_tokens,
+            placed: placed.clone(),
+            on_decoder: decoder_placements.clone(),
+        });
         if let Some(rest) = found.rest {
-            assign_when_tokenized(selection, evidence.as_deref(), rest, scheme.block_tokens);
+            assign_when_tokenized(selection, evidence.as_deref(), rest, scheme.block_tokens, sighting);
+        } else if let Some(sighting) = sighting {
+            sighting.start(&first_blocks);
         }
         let token_ids = found.tokens.filter(|_| request.wants_token_ids).map(|tokens| tokens.ids);
         PromptRecords { token_ids, evidence, placements, decoder_placements }
@@ -269,17 +293,26 @@ fn assign_when_tokenized(
     evidence: Option<&Evidence>,
     rest: JoinHandle<Option<Identified>>,
     block_tokens: u32,
+    sighting: Option<Sighting>,
 ) {
     let assigned = selection.assigned.clone();
     let for_journal = evidence.map(|evidence| Arc::clone(&evidence.tokenized));
     tokio::spawn(async move {
         let Ok(Some(found)) = rest.await else { return };
+        if let Some((sighting, first)) = sighting.zip(found.sequences.first()) {
+            sighting.start(first);
+        }
         let Some(first) = found.sequences.first().filter(|first| first.is_complete) else { return };
         if let Some((for_journal, tokenized)) = for_journal.zip(found.tokenized) {
             _ = for_journal.set(tokenized);
         }
         assigned.update(&Progress::Tokenized(HashedPrefix::of_blocks(&first.blocks, block_tokens)));
     });
+}
+
+/// True if the engine receives the tokens that the node looks up.
+fn has_token_ids(sequence: &Sequence) -> bool {
+    matches!(sequence.content, Content::TokenIds(_))
 }
 
 /// Tokens of all sequences of a prompt whose body has this size.

@@ -3,6 +3,7 @@
 mod departures;
 mod readings;
 mod stalls;
+mod wrong_tokens;
 
 use crate::engines::config::EngineConfig;
 use crate::engines::failures::Observer;
@@ -14,17 +15,19 @@ use crate::router::route::Route;
 use crate::router::ticket::NO_RESPONSE;
 use crate::router::{Router, RouterConfig};
 use crate::{Freshness, IndexView, MemoryLimits, ReadIndex, Reason};
+use futures::StreamExt;
 use parking_lot::Mutex;
 use prefixd_index::command::{Batch, Command, StampedCommand};
 use prefixd_index::delta::Delta;
 use prefixd_index::engine::{EngineInfo, Registration, ReplicaId, SilentEngine};
 use prefixd_index::{Index, fingerprint};
 use prefixd_net::keys::ClientId;
+use prefixd_net::links::SharedState;
 use prefixd_proto::engine::{EngineReading, HeartbeatRequest, RankReading, ReportRequest};
 use prefixd_proto::inferencecache::{CacheStateUpdate, PrefixEntry};
 use prefixd_proto::ingest::DropCounts;
 use prefixd_test_support::stub_engine::StubEngine;
-use prefixd_tokenizer::{TokenLimits, Tokenizers};
+use prefixd_tokenizer::{LocalModels, TokenLimits, Tokenizers};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::net::TcpListener;
@@ -121,6 +124,10 @@ impl Site {
     }
 
     fn with_memory(may_contact_engines: bool, node_bytes: u64) -> Self {
+        Self::with_models(may_contact_engines, node_bytes, LocalModels::default())
+    }
+
+    fn with_models(may_contact_engines: bool, node_bytes: u64, models: LocalModels) -> Self {
         let index = Index::new(0);
         let view = Arc::new(index.view());
         let started = Instant::now();
@@ -150,7 +157,7 @@ impl Site {
         };
         let config = RouterConfig { engines, admission: Default::default(), journal: Default::default() };
         let limits = TokenLimits { max_bytes: 1 << 20, max_concurrent: 4, timeout: SECOND, request_wait: SECOND };
-        let tokenizers = Arc::new(Tokenizers::new(Default::default(), limits));
+        let tokenizers = Arc::new(Tokenizers::new(models, limits));
         let router = Router::new(read, tokenizers, config, tokio::runtime::Handle::current());
         Self { index, router, freshness, started }
     }
@@ -237,6 +244,18 @@ impl Site {
     fn report_unregistered(&mut self, replica: &str, prompt: &[u32]) {
         let delta = prefixd_proto::engines::report(report(replica, prompt), &mut DropCounts::default()).unwrap();
         self.apply_delta(Delta::Update(delta.update));
+    }
+
+    /// Has another node hear what this node publishes.
+    fn publish_to(&self, peer: &Self) {
+        let (mut subscription, requests) = peer.router.live().subscribe(1, 2);
+        let mut frames = self.router.live().serve(futures::stream::pending().boxed());
+        tokio::spawn(async move {
+            let _requests = requests;
+            while let Some(frame) = frames.next().await {
+                subscription.receive(frame).unwrap();
+            }
+        });
     }
 
     fn body(&self, json: &Value) -> RequestBody {

@@ -33,6 +33,7 @@ mod select;
 mod selection;
 mod serving;
 mod shedding;
+mod sighting;
 pub(crate) mod steps;
 pub(crate) mod ticket;
 pub(crate) mod waiting;
@@ -48,7 +49,7 @@ use crate::engines::large_pool::PoolKey;
 use crate::engines::pool::Replica;
 use crate::engines::registry::PoolRegistry;
 use crate::engines::tenant::Tenant;
-use crate::identify::{Identifier, PromptBlocks};
+use crate::identify::{Coverage, Identifier, PromptBlocks};
 use crate::journal::{Journal, JournalConfig};
 use crate::live::{Live, LiveState};
 use crate::metrics::RouterMetrics;
@@ -76,6 +77,7 @@ use select::Candidates;
 use std::fmt;
 use std::sync::Arc;
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 
 /// Settings of the choice.
 #[derive(Clone)]
@@ -93,6 +95,8 @@ pub struct Router {
     index: ReadIndex,
     pools: Arc<PoolRegistry>,
     identifier: Arc<Identifier>,
+    /// One permit for each prompt whose blocks are looked for.
+    sightings: Arc<Semaphore>,
     journal: Arc<Journal>,
     live: Arc<Live>,
     admission: ArcSwap<AdmissionConfig>,
@@ -135,6 +139,7 @@ impl Router {
             index,
             pools,
             identifier,
+            sightings: Arc::new(Semaphore::new(sighting::MAX_SIGHTINGS)),
             journal,
             live: Arc::new(Live::new(state, Arc::clone(&metrics))),
             admission: ArcSwap::from_pointee(config.admission),
@@ -255,7 +260,7 @@ impl Router {
                 let known =
                     PromptBlocks::of_tokens(&Tokens::exact(ids.into()), &candidates.scheme, request.cache_salt, 0);
                 candidates.add_holders(&index, &known, placements);
-                candidates.matches(&index, known, placements)
+                candidates.matches(&index, known, false, placements)
             }
         };
         let sequences = [matches];
@@ -266,7 +271,7 @@ impl Router {
         let selection = candidates.selection(&sequences, request, &described, chosen)?;
         if let Some(prompt) = &prompt {
             for replica in [&selection.replica].into_iter().chain(selection.plan.prefill()) {
-                self.identifier.record(&scheme, prompt, &[], replica, false, index.now_us);
+                self.identifier.record(&scheme, prompt, &[], replica, Coverage::Partial, index.now_us);
             }
         }
         Ok(Route::new(selection, RequestSummary::default(), None, PromptRecords::default()))

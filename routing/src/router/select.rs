@@ -352,11 +352,12 @@ impl Candidates {
     }
 
     /// Matches a sequence against the candidates. `placements` is only called if the index doesn't cover every
-    /// candidate.
+    /// candidate, or if the node's tokens `may_differ` from the engines'.
     pub(super) fn matches(
         &self,
         index: &IndexView,
         known: PromptBlocks,
+        may_differ: bool,
         placements: impl FnOnce() -> Vec<SentPrefix>,
     ) -> Matches {
         // An engine always computes the last token.
@@ -365,11 +366,18 @@ impl Candidates {
             known.blocks.iter().take(usable as usize).copied().map(fingerprint::to_bytes).collect();
         let is_complete = |replica: &Arc<Replica>| self.is_reported(replica) && replica.incomplete_since_us.is_none();
         let needs_placements = !known.is_covered_by_index() || !self.all().chain(&self.peers).all(is_complete);
-        let mut placements = if needs_placements { placements() } else { Vec::new() };
+        let mut placements = if needs_placements || may_differ { placements() } else { Vec::new() };
+        let (runs, best_blocks) = self.runs_in_index(index, &hashes);
         if known.is_exact {
+            let shown_share = f64::from(best_blocks) / f64::from(usable.max(1));
+            if may_differ && placements.first().is_some_and(|longest| longest.is_unseen && longest.share > shown_share)
+            {
+                // The engine has other tokens for this conversation, so only its placements can locate it.
+                let known = PromptBlocks { blocks: Arc::default(), is_exact: false, ..known };
+                return Matches::new(known, Vec::new(), 0, placements);
+            }
             placements.retain(|prefix| self.may_hold(index, &known, prefix));
         }
-        let (runs, best_blocks) = self.runs_in_index(index, &hashes);
         Matches::new(known, runs, best_blocks, placements)
     }
 

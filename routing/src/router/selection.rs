@@ -27,7 +27,7 @@ pub(super) struct Selection {
 
 impl Selection {
     /// The replica that computes the prompt.
-    pub(super) fn computing(&self) -> &Replica {
+    pub(super) fn computing(&self) -> &Arc<Replica> {
         self.plan.prefill().unwrap_or(&self.replica)
     }
 

@@ -4,7 +4,7 @@
 use crate::engines::engine::{Engine, Serves};
 use crate::engines::failures::{Blame, Observer};
 use crate::engines::health::{Caller, TimedPrefill};
-use crate::identify::{Identifier, Placed};
+use crate::identify::{Identifier, Outcome, Placed};
 use crate::live::Assigned;
 use crate::metrics::RouterMetrics;
 use crate::pick::Progress;
@@ -138,7 +138,7 @@ impl Ticket {
             self.engine.health().record_prefill(prefill, now - self.sent_at);
         }
         self.engine.record_success(self.observer, now);
-        self.placements = None;
+        self.confirm_placements();
     }
 
     /// Observes the decode engine instead of the prefill engine.
@@ -375,7 +375,7 @@ impl Ticket {
 
     fn record_success(&mut self) {
         self.metrics.responses("ok").inc();
-        self.placements = None;
+        self.confirm_placements();
         self.decoder_placements = None;
         if self.is_inference {
             self.engine.record_success(self.observer, Instant::now());
@@ -384,6 +384,12 @@ impl Ticket {
             {
                 self.assigned.tenant.models.record_accepted(name);
             }
+        }
+    }
+
+    fn confirm_placements(&mut self) {
+        if let Some(placed) = self.placements.take() {
+            _ = placed.outcome.set(Outcome::Computed(Instant::now()));
         }
     }
 

@@ -2,8 +2,6 @@
 
 use super::*;
 use crate::router::ticket::Ticket;
-use futures::StreamExt;
-use prefixd_net::links::SharedState;
 
 impl Site {
     /// Engines `a` and `b` with sidecars, whose gateways report first tokens.
@@ -201,13 +199,7 @@ async fn streams_prove_nothing_if_the_gateways_report_no_first_tokens() {
 async fn the_other_nodes_learn_of_a_stall_and_of_its_end() {
     let (site, _) = Site::with_sidecars().await;
     let (peer, _) = Site::with_sidecars().await;
-    let (mut subscription, _requests) = peer.router.live().subscribe(1, 2);
-    let mut frames = site.router.live().serve(futures::stream::pending().boxed());
-    tokio::spawn(async move {
-        while let Some(frame) = frames.next().await {
-            subscription.receive(frame).unwrap();
-        }
-    });
+    site.publish_to(&peer);
     let mut tickets = [site.send("b", 100, true).await, site.send("b", 100, true).await];
     assert_eq!(peer.stalled_after(4).await, "b");
     tickets[0].first_token();

@@ -1,0 +1,134 @@
+//! Conversations for which the engine has other tokens than the node's tokenizer.
+
+use super::*;
+use prefixd_test_support::model::{BEGIN, END, write_model};
+
+const WORDS: u32 = 400;
+
+/// The requests of one chat. All chats share their system prompt.
+struct Chat(Vec<Vec<u32>>);
+
+impl Chat {
+    fn new(word: u32) -> Self {
+        Self(vec![vec![0; 64], vec![word; WORDS as usize]])
+    }
+
+    fn next_turn(&mut self) {
+        self.0.extend([vec![1; 20], vec![2; 20]]);
+    }
+
+    fn body(&self) -> Value {
+        let roles = ["system"].into_iter().chain(["user", "assistant"].into_iter().cycle());
+        let text = |words: &[u32]| words.iter().map(|word| format!("w{word} ")).collect::<String>();
+        let messages = roles.zip(&self.0).map(|(role, words)| json!({"role": role, "content": text(words)}));
+        json!({"model": "m", "messages": Vec::from_iter(messages)})
+    }
+
+    /// The tokens by the node's template.
+    fn tokens(&self) -> Vec<u32> {
+        self.0.iter().flat_map(|words| [BEGIN].iter().chain(words)).copied().chain([END]).collect()
+    }
+
+    /// The tokens by a template that agrees only on the system prompt.
+    fn other_tokens(&self) -> Vec<u32> {
+        let mut tokens = self.tokens();
+        tokens.insert(70, END);
+        tokens
+    }
+}
+
+impl Site {
+    fn with_tokenizer() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        write_model(&dir.path().join("m"));
+        let mut site = Self::with_models(false, 1 << 30, LocalModels::load(dir.path()).unwrap().0);
+        for name in ["a", "b"] {
+            site.register("t", name, &format!("http://{name}.invalid:8000"));
+        }
+        site
+    }
+
+    /// Routes a chat to `b`, which answers it and caches these tokens.
+    async fn answer(&mut self, chat: &Chat, cached: &[u32], reports_progress: bool) {
+        let mut route = self.route_in("t", &chat.body(), &[], &["b"]).await.unwrap();
+        if reports_progress {
+            self.router.ticket(&mut route, None, Observer::Gateway).complete();
+        }
+        self.cache(cached);
+    }
+
+    /// Reports that `b` has cached these tokens, or without tokens, that it has evicted all.
+    fn cache(&mut self, tokens: &[u32]) {
+        let epoch = self.index.view().engine(&replica_id("t", "b")).unwrap().engine.epoch;
+        let sequence = self.index.applied_index();
+        self.report(ReportRequest { epoch, sequence, cleared: tokens.is_empty(), ..report("b", tokens) });
+    }
+
+    /// What a dry run predicts for `b`: the cached tokens, and whether that is exact.
+    async fn predicted(&self, chat: &Chat) -> (u32, bool) {
+        let (body, allowed) = (self.body(&chat.body()), ["b".to_owned()]);
+        let names = EngineNames { excluded: &[], allowed: &allowed };
+        let route = self.router.route(&RouteRequest { is_dry_run: true, ..request("t", &body, &names) }).await.unwrap();
+        (route.cached_tokens, !route.is_estimate)
+    }
+}
+
+/// Advances the time. It must run while the tokenizer works on its own thread.
+async fn pass(seconds: u32) {
+    tokio::time::pause();
+    sleep(seconds * SECOND).await;
+    tokio::time::resume();
+}
+
+#[tokio::test]
+async fn a_conversation_whose_blocks_never_appear_keeps_its_engine_on_all_nodes() {
+    for (reports_progress, pause) in [(true, 7), (false, 22), (true, 200)] {
+        let (mut site, peer) = (Site::with_tokenizer(), Site::with_tokenizer());
+        site.publish_to(&peer);
+        let mut chat = Chat::new(3);
+        site.answer(&chat, &chat.other_tokens(), reports_progress).await;
+        pass(pause).await;
+        chat.next_turn();
+        let (tokens, is_exact) = peer.predicted(&chat).await;
+        assert!(tokens > WORDS && !is_exact, "at the peer: {tokens} tokens after {pause} s");
+
+        // Further turns need no pause.
+        for _ in 0..3 {
+            let (tokens, is_exact) = site.predicted(&chat).await;
+            assert!(tokens > WORDS && !is_exact, "{tokens} tokens after {pause} s");
+            site.answer(&chat, &chat.other_tokens(), reports_progress).await;
+            chat.next_turn();
+        }
+    }
+}
+
+#[tokio::test]
+async fn blocks_that_appear_and_leave_were_evicted_also_beside_a_conversation_with_other_tokens() {
+    for delay in [0, 30] {
+        let mut site = Site::with_tokenizer();
+        let (mut right, mut wrong) = (Chat::new(3), Chat::new(4));
+        site.answer(&wrong, &wrong.other_tokens(), true).await;
+        site.answer(&right, &right.tokens()[..64], true).await;
+        pass(delay).await;
+        site.cache(&right.tokens());
+        pass(40).await;
+        right.next_turn();
+        wrong.next_turn();
+        assert_eq!(site.predicted(&right).await, (464, true), "after {delay} s");
+
+        site.cache(&[]);
+        pass(1).await;
+        assert_eq!(site.predicted(&right).await, (0, true), "after {delay} s");
+        assert!(site.predicted(&wrong).await.0 > WORDS);
+    }
+}
+
+#[tokio::test]
+async fn a_prompt_that_its_engine_has_failed_gets_no_placement_later() {
+    let site = Site::with_tokenizer();
+    let chat = Chat::new(3);
+    let mut route = site.route_in("t", &chat.body(), &[], &["b"]).await.unwrap();
+    site.router.ticket(&mut route, None, Observer::Gateway).status(500);
+    pass(40).await;
+    assert_eq!(site.predicted(&chat).await, (0, true));
+}

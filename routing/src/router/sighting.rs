@@ -1,0 +1,88 @@
+//! Checks that the index shows the blocks of a prompt on the replica that received it.
+//!
+//! Blocks that appear and then leave were evicted, so the index overrules the prompt's placements. Blocks that never
+//! appear mean that the engine has other tokens than the node, as with another chat template. The placements are then
+//! *unseen*, and the conversation's next turn is routed as without a tokenizer.
+
+use crate::ReadIndex;
+use crate::engines::matches::Scope;
+use crate::engines::pool::Replica;
+use crate::identify::blocks::BlockScheme;
+use crate::identify::{Identifier, Outcome, Placed, PromptBlocks};
+use prefixd_index::fingerprint;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+/// The interval between two lookups doubles from the first to the second value.
+const FIRST_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_INTERVAL: Duration = Duration::from_secs(1);
+/// Time after which missing blocks are unseen: from the first token, and from the choice. Until then, the ledger
+/// remembers the prompt.
+const PATIENCE_AFTER_PREFILL: Duration = Duration::from_secs(5);
+const PATIENCE: Duration = Duration::from_secs(20);
+/// Time after which the blocks are no longer looked for.
+const MAX_WAIT: Duration = Duration::from_secs(120);
+/// Maximum number of prompts that are looked for. Further prompts are unseen.
+pub(super) const MAX_SIGHTINGS: usize = 8_192;
+
+/// A prompt whose blocks a replica should report.
+pub(super) struct Sighting {
+    pub(super) identifier: Arc<Identifier>,
+    pub(super) index: ReadIndex,
+    pub(super) permits: Arc<Semaphore>,
+    pub(super) replica: Arc<Replica>,
+    pub(super) scheme: BlockScheme,
+    /// See [`crate::request::prompt::Prompt::max_cached_tokens`].
+    pub(super) max_cached_tokens: Option<u32>,
+    /// The placements on that replica, and on the decode replica after a separate prefill.
+    pub(super) placed: Placed,
+    pub(super) on_decoder: Option<Placed>,
+}
+
+impl Sighting {
+    /// Looks for the last block of a prompt that an engine could reuse, in the background.
+    pub(super) fn start(mut self, known: &PromptBlocks) {
+        let usable_tokens = known.tokens.saturating_sub(1).min(self.max_cached_tokens.unwrap_or(u32::MAX));
+        let usable = usable_tokens.checked_div(self.scheme.block_tokens).unwrap_or(0);
+        let Some(&block) = known.blocks.iter().take(usable as usize).next_back() else { return };
+        let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else { return self.set_unseen(true) };
+        tokio::spawn(async move {
+            self.wait_for(block).await;
+            drop(permit);
+        });
+    }
+
+    async fn wait_for(mut self, block: u64) {
+        let started = Instant::now();
+        let mut interval = FIRST_INTERVAL;
+        while started.elapsed() < MAX_WAIT {
+            let due = match self.placed.outcome.get() {
+                Some(Outcome::Failed) => return,
+                Some(Outcome::Computed(at)) => (started + PATIENCE).min(*at + PATIENCE_AFTER_PREFILL),
+                None => started + PATIENCE,
+            };
+            if self.is_in_index(block) {
+                return self.set_unseen(false);
+            }
+            if Instant::now() >= due {
+                self.set_unseen(true);
+            }
+            tokio::time::sleep(interval).await;
+            interval = MAX_INTERVAL.min(2 * interval);
+        }
+    }
+
+    fn is_in_index(&self, block: u64) -> bool {
+        let scope = self.replica.model.as_deref().map(|model| Scope::new(model, &self.scheme.adapter));
+        scope.and_then(|scope| scope.tier(&(self.index)(), &self.replica.id, fingerprint::to_bytes(block))).is_some()
+    }
+
+    fn set_unseen(&mut self, is_unseen: bool) {
+        let now_us = (self.index)().now_us;
+        for placed in std::iter::once(&mut self.placed).chain(&mut self.on_decoder) {
+            self.identifier.set_unseen(placed, is_unseen, now_us);
+        }
+    }
+}

@@ -108,11 +108,14 @@ async fn two_tenants_share_a_running_engine_also_while_a_sidecar_restarts() {
     let mut site = Site::new(false);
     let sidecar = site.start_sidecar("b");
     site.chosen().await;
-    site.register("other", "b", ADDRESS);
+    let epoch = site.register("other", "b", ADDRESS);
     sleep(3 * SECOND).await;
     assert_eq!((site.chosen().await, site.chosen_in("other", &[], &[]).await), ("b".into(), "b".into()));
     drop(sidecar);
     site.leave("b");
+    let mut of_other = report("b", &[]);
+    of_other.update.as_mut().unwrap().tenant_id = "other".into();
+    site.report(ReportRequest { epoch, ..of_other });
     sleep(5 * SECOND).await;
     assert_eq!(site.chosen().await, "b");
 }

@@ -19,6 +19,12 @@ impl Site {
         self.router.ticket(&mut route, None, Observer::Gateway)
     }
 
+    async fn assert_no_stall_for(&self, seconds: u32) {
+        for half_seconds in 0..2 * seconds {
+            assert_eq!(self.stalled_after(0).await, "", "after {} s", half_seconds / 2);
+        }
+    }
+
     /// The engines that are avoided after some seconds.
     async fn stalled_after(&self, seconds: u32) -> String {
         sleep(seconds * SECOND + SECOND / 2).await;
@@ -33,7 +39,8 @@ async fn an_engine_that_leaves_streams_unanswered_gets_one_trial_at_a_time() {
         let (site, sidecars) = Site::with_sidecars().await;
         let _sidecars = has_sidecars.then_some(sidecars);
         let _first = site.send("b", 100, true).await;
-        assert_eq!(site.stalled_after(30).await, "", "one request is too little evidence");
+        // One request is too little evidence.
+        site.assert_no_stall_for(30).await;
         let _second = site.send("b", 100, true).await;
         assert_eq!(site.stalled_after(3).await, "b");
         assert_eq!(site.chosen().await, "a");
@@ -77,12 +84,12 @@ async fn requests_that_their_gateways_give_up_show_a_stall() {
 async fn long_prefills_and_long_answers_are_no_stall() {
     let (site, _) = Site::with_sidecars().await;
     let _tickets = [site.send("b", 100, false).await, site.send("b", 100, false).await];
-    assert_eq!(site.stalled_after(900).await, "");
+    site.assert_no_stall_for(300).await;
 
     let (site, _) = Site::with_sidecars().await;
     let _tickets =
         [site.send("b", 30_000, true).await, site.send("b", 100, true).await, site.send("b", 100, true).await];
-    assert_eq!(site.stalled_after(30).await, "");
+    site.assert_no_stall_for(30).await;
     assert_eq!(site.stalled_after(4).await, "b");
 }
 
@@ -179,7 +186,7 @@ async fn no_engine_is_avoided_while_all_are_silent() {
     for replica in ["a", "b", "a", "b"] {
         tickets.push(site.send(replica, 100, true).await);
     }
-    assert_eq!(site.stalled_after(20).await, "");
+    site.assert_no_stall_for(20).await;
     tickets[0].first_token();
     assert_eq!(site.stalled_after(0).await, "b");
 }
@@ -189,7 +196,7 @@ async fn streams_prove_nothing_if_the_gateways_report_no_first_tokens() {
     let site = Site::with_engines(&["a", "b"]);
     for _ in 0..2 {
         let mut tickets = [site.send("b", 100, true).await, site.send("b", 100, true).await];
-        assert_eq!(site.stalled_after(60).await, "");
+        site.assert_no_stall_for(60).await;
         site.send("a", 100, true).await.first_token();
         tickets.iter_mut().for_each(Ticket::complete);
     }

@@ -6,6 +6,7 @@ use prefixd_proto::engine::RegisterRequest;
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
 use prefixd_proto::gateway::ChooseRequest;
 use prefixd_proto::gateway::gateway_client::GatewayClient;
+use prefixd_routing_service::settings::SETTINGS;
 
 async fn register(server: &Server, name: &str) {
     let replica = wire::RegisteredReplica {
@@ -26,7 +27,8 @@ async fn register(server: &Server, name: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_settings_lists_and_drains_engines() {
-    let server = Server::start().await;
+    let router = NodeExtension { settings: &SETTINGS, start: prefixd_routing_service::start };
+    let server = Server::launch(&[], Default::default(), Some(router)).await.wait_ready().await;
     register(&server, "a").await;
     register(&server, "b").await;
     let admin = server.bound.node.to_string();

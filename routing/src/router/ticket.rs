@@ -41,7 +41,6 @@ pub(crate) struct Ticket {
     api: Api,
     /// False for requests such as `/tokenize`, which an engine answers although it computes nothing.
     is_inference: bool,
-    /// True if a report of the first token is expected.
     is_stream: bool,
     /// True while the engine's health counts the request as open.
     is_open: bool,
@@ -112,7 +111,7 @@ impl Router {
             is_relayed: false,
             api: summary.api,
             is_inference: summary.is_inference,
-            is_stream,
+            is_stream: summary.is_stream,
             is_open: summary.is_inference,
             awaited,
             queue_number,

@@ -1,7 +1,7 @@
 //! Filters that narrow a pool to the candidates of a request, in the order in which they are applied.
 
 use crate::Reason;
-use crate::engines::engine::{EngineView, Serves};
+use crate::engines::engine::{Engine, EngineView, Serves};
 use crate::engines::failures::{Failures, Observer};
 use crate::engines::health::Condition;
 use crate::engines::name_set::NameSet;
@@ -236,6 +236,14 @@ impl Filters {
     /// requests and failed canaries remove at most half, since clients can cause them.
     pub(crate) fn best(self, replicas: &[Arc<Replica>], phase: Role, worst: Confidence) -> Replicas {
         self.best_rated(replicas, phase, worst).iter().map(|one| Arc::clone(one.replica)).collect()
+    }
+
+    /// Removes the replicas of an engine, if another engine works.
+    pub(crate) fn avoid(self, replicas: &mut Replicas, engine: &Engine) {
+        let others: Replicas = replicas.iter().filter(|replica| replica.engine.id != engine.id).cloned().collect();
+        if !self.best_rated(&others, Role::Decode, Confidence::Works).is_empty() {
+            *replicas = others;
+        }
     }
 
     fn best_rated(self, replicas: &[Arc<Replica>], phase: Role, worst: Confidence) -> Vec<Rated<'_>> {

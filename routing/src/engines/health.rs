@@ -27,7 +27,7 @@ const MAX_TIMEOUTS: u32 = 2;
 /// Time for which progress outweighs slow probes, and for which metrics count.
 const RECENT: Duration = Duration::from_secs(5);
 /// Time without progress, beyond that for the prefill, after which a canary is sent.
-const MAX_SILENCE: Duration = Duration::from_secs(3);
+pub(super) const MAX_SILENCE: Duration = Duration::from_secs(3);
 /// Time for which that canary may wait before the engine gets no new requests.
 const CANARY_PATIENCE: Duration = Duration::from_secs(2);
 /// Least time between canaries after failures, and while the engine is ejected.
@@ -168,8 +168,6 @@ pub(crate) struct Activity {
     pub(crate) counts_tokens: bool,
     /// True if requests run or wait.
     pub(crate) has_work: bool,
-    /// True if more requests run or wait than at the last probe.
-    pub(crate) has_more_requests: bool,
     /// True if every rank has work, and a counter that would show its progress hasn't risen since the last probe.
     pub(crate) is_stuck: bool,
 }

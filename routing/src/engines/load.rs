@@ -107,9 +107,7 @@ impl Load {
         for (number, now) in metrics.ranks.clone() {
             let mut rank = Rank { hit_rate: HitRate { queried: now.queries(), found: hits(&now) }, ..Rank::default() };
             rank.puller.reading.pulled_tokens = now.pulls.tokens;
-            let has_work = requests(&now) > 0.0;
-            let has_more_requests =
-                earlier.get(&number).is_none_or(|before| requests(&before.metrics) < requests(&now));
+            let has_work = now.running > Some(0.0) || now.waiting > Some(0.0);
             let mut has_advanced = false;
             // Counters that fall belong to another process.
             if let Some(before) = earlier.remove(&number).filter(|before| before.metrics.queries() <= now.queries()) {
@@ -138,7 +136,6 @@ impl Load {
                 activity.has_advanced |= has_advanced;
                 activity.counts_tokens |= now.work_counter.is_some();
                 activity.has_work |= has_work;
-                activity.has_more_requests |= has_more_requests;
             }
             self.ranks.insert(number, Rank { metrics: now, ..rank });
         }
@@ -279,10 +276,6 @@ impl RankLoad {
             running_tokens: usage * capacity as f64,
         })
     }
-}
-
-fn requests(metrics: &RankMetrics) -> f64 {
-    metrics.running.unwrap_or(0.0) + metrics.waiting.unwrap_or(0.0)
 }
 
 fn hits(metrics: &RankMetrics) -> f64 {

@@ -15,6 +15,7 @@ use crate::engines::responses::StoredResponses;
 use crate::engines::retries::{FailedDeliveries, RetryBudgets};
 use crate::engines::role_problems::{RoleProblems, UsedFrontends};
 use crate::engines::service::Service;
+use crate::engines::silent_requests::SilentRequests;
 use crate::engines::waking::Waking;
 use crate::pick::{
     Assignment, Candidate, Choice, EngineQueue, Estimate, Ledger, Measured, Progress, Request, RequestId, Role, Wait,
@@ -51,6 +52,7 @@ pub(crate) struct Tenant {
     /// Retries that the proxy may still make.
     pub(crate) retries: RetryBudgets,
     pub(crate) failed_deliveries: FailedDeliveries,
+    pub(crate) silent_requests: SilentRequests,
     pub(crate) client_keys: ClientKeys,
     pub(crate) models: Models,
     pub(crate) waking: Waking,
@@ -84,6 +86,7 @@ impl Tenant {
             client: HttpClient::default(),
             retries: RetryBudgets::default(),
             failed_deliveries: FailedDeliveries::default(),
+            silent_requests: SilentRequests::default(),
             models: Models::default(),
             waking: Waking::default(),
             requests: Mutex::default(),

@@ -261,12 +261,17 @@ impl Router {
     async fn candidates(&self, resolved: &Resolved<'_>, conversation: u64, round: Round) -> Result<Candidates, Reason> {
         let Resolved { request, tenant, model, .. } = resolved;
         let filters = self.request_filters(resolved);
+        let silent = tenant.silent_requests.engine_of(resolved.fingerprint());
         let is_usual = resolved.owner.is_none()
+            && silent.is_none()
             && request.excluded.is_empty()
             && request.names.is_empty()
             && model.len() <= MAX_ID_BYTES;
         let all = || async {
-            let serving = serving(resolved, round.is_repeated).await?;
+            let mut serving = serving(resolved, round.is_repeated).await?;
+            if let Some(silent) = &silent {
+                filters.avoid(&mut serving.replicas, silent);
+            }
             let filters = self.filters_for(resolved, &serving.replicas, round.policy);
             Candidates::new(Arc::clone(tenant), serving, model, filters)
         };

@@ -42,6 +42,9 @@ pub(crate) struct Ticket {
     /// False for requests such as `/tokenize`, which an engine answers although it computes nothing.
     is_inference: bool,
     is_stream: bool,
+    fingerprint: u64,
+    /// The most tokens of the prompt that the engine has to compute.
+    most_tokens: u32,
     /// True while the engine's health counts the request as open.
     is_open: bool,
     /// Its number from [`Engine::await_request`], while it is open.
@@ -112,6 +115,8 @@ impl Router {
             api: summary.api,
             is_inference: summary.is_inference,
             is_stream: summary.is_stream,
+            fingerprint: summary.fingerprint,
+            most_tokens,
             is_open: summary.is_inference,
             awaited,
             queue_number,
@@ -228,6 +233,8 @@ impl Ticket {
         if let Some(number) = self.awaited {
             self.engine.health().stall.renew(number);
         }
+        let prefill = self.engine.health().longest_prefill(self.most_tokens, false);
+        self.record_wait(if self.is_waiting() { prefill } else { Duration::ZERO });
     }
 
     /// Records the first token of a stream.
@@ -315,6 +322,7 @@ impl Ticket {
 
     /// Ends a request that its gateway no longer waits for. After a long silence, the engine may be at fault.
     pub(crate) fn abandon(&mut self) {
+        self.record_wait(Duration::ZERO);
         self.stop_awaiting(true);
         self.cancel();
     }
@@ -395,6 +403,13 @@ impl Ticket {
     fn withdraw_placements(&mut self) {
         for placed in [self.placements.take(), self.decoder_placements.take()].iter().flatten() {
             self.identifier.withdraw(placed);
+        }
+    }
+
+    /// Records that the gateway has waited until now. `prefill` is the part of that time in which no progress is due.
+    fn record_wait(&self, prefill: Duration) {
+        if self.is_open {
+            self.assigned.tenant.silent_requests.record(self.fingerprint, &self.engine, self.sent_at + prefill);
         }
     }
 

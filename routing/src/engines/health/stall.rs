@@ -12,10 +12,8 @@ use crate::engines::health::{Activity, MAX_SILENCE};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Evidence that shows a stall. A request counts once if it is overdue, and once if it is lost.
+/// Requests that show a stall. One that is overdue and that its gateway then gives up counts twice.
 const NEEDED_EVIDENCE: u32 = 2;
-/// Silence after which a request is overdue if its gateway gives up, and lost if the engine's counters don't show it.
-const LONG_SILENCE: Duration = Duration::from_secs(6);
 /// A gateway that gives up sooner after the prefill says nothing about the engine.
 const MIN_WAIT: Duration = Duration::from_millis(500);
 /// Maximum number of requests that are remembered.
@@ -34,8 +32,6 @@ struct Unanswered {
     is_stream: bool,
     /// True if its gateway has reported that it still waits. A caller of `Choose` may send no request at all.
     is_awaited: bool,
-    /// True if the engine's number of requests has risen since.
-    is_received: bool,
     abandoned_at: Option<Instant>,
 }
 
@@ -91,7 +87,6 @@ impl Stall {
             computed_at: now + prefill,
             is_stream,
             is_awaited: false,
-            is_received: false,
             abandoned_at: None,
         });
         Some(self.next_number)
@@ -108,9 +103,6 @@ impl Stall {
     pub(super) fn record_activity(&mut self, activity: Activity, now: Instant) {
         self.are_counters_stuck = activity.is_stuck;
         self.counted_at = activity.counts_tokens.then_some(now);
-        for request in &mut self.requests {
-            request.is_received |= activity.has_more_requests;
-        }
     }
 
     /// Records that the engine's latest counters no longer apply.
@@ -183,15 +175,11 @@ impl Stall {
         for request in &self.requests {
             let computed_at = request.computed_at.max(busy_until.unwrap_or(request.sent_at));
             busy_until = Some(computed_at);
-            let is_abandoned = request.abandoned_at.is_some();
-            let silence = request.abandoned_at.unwrap_or(now).saturating_duration_since(computed_at);
+            let waited_until = Some(request.abandoned_at.unwrap_or(now));
             let counted_at = self.counted_at.filter(|_| request.is_awaited || self.are_counters_stuck);
-            let counted_silence = counted_at.map_or(Duration::ZERO, |at| silence.min(at - computed_at));
-
-            let visible_silence = if request.is_stream { silence } else { counted_silence };
-            let is_overdue = visible_silence >= MAX_SILENCE || is_abandoned && silence >= LONG_SILENCE;
-            let is_lost = is_abandoned || request.is_awaited && !request.is_received && counted_silence >= LONG_SILENCE;
-            evidence += u32::from(is_overdue) + u32::from(is_lost);
+            let observed_until = if request.is_stream { waited_until } else { waited_until.min(counted_at) };
+            evidence += u32::from(observed_until >= Some(computed_at + MAX_SILENCE));
+            evidence += u32::from(request.abandoned_at.is_some());
         }
         evidence
     }

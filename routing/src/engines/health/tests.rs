@@ -2,8 +2,7 @@ use super::Condition::*;
 use super::*;
 
 /// Metrics of an engine that has requests and computes nothing.
-const STUCK: Activity =
-    Activity { has_advanced: false, counts_tokens: true, has_work: true, has_more_requests: false, is_stuck: true };
+const STUCK: Activity = Activity { has_advanced: false, counts_tokens: true, has_work: true, is_stuck: true };
 
 fn alone(tokens: u32) -> TimedPrefill {
     TimedPrefill { tokens, tokens_ahead: 0 }

@@ -65,7 +65,6 @@ async fn requests_that_their_gateways_give_up_show_a_stall() {
         (true, 5, 1, "b"),
         (false, 5, 1, ""),
         (false, 5, 2, "b"),
-        (false, 7, 1, "b"),
         (true, 1, 1, ""),
         (true, 0, 9, ""),
         (true, 1, 3, "b"),
@@ -113,18 +112,48 @@ async fn counters_that_stand_still_outrank_the_reports_of_gateways() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_request_shows_a_stall_if_its_gateway_waits_and_the_counters_never_show_it() {
-    for (case, expected) in [("frozen", "b"), ("never sent", ""), ("long prefill", ""), ("sidecar killed", "")] {
+async fn idle_counters_show_a_stall_only_while_they_are_read_and_gateways_wait() {
+    for (case, expected) in [("frozen", "b"), ("never sent", ""), ("sidecar killed", "")] {
         let (site, [_a, b]) = Site::with_sidecars().await;
         sleep(2 * SECOND).await;
-        let ticket = site.send("b", 100, false).await;
+        let tickets = [site.send("b", 100, false).await, site.send("b", 100, false).await];
         if case != "never sent" {
-            ticket.renew();
+            tickets.iter().for_each(Ticket::renew);
         }
-        b.change(|reading| reading.ranks[0].running_requests = Some((case == "long prefill").into()));
         let _b = (case != "sidecar killed").then_some(b);
-        assert_eq!(site.stalled_after(4).await, "", "{case}");
-        assert_eq!(site.stalled_after(3).await, expected, "{case}");
+        assert_eq!(site.stalled_after(5).await, expected, "{case}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_retry_of_an_unanswered_request_goes_to_another_engine() {
+    for (case, expected) in [
+        ("still open", "a"),
+        ("in the answer", "a"),
+        ("given up", "a"),
+        ("never sent", "b"),
+        ("answered since", "b"),
+        ("much later", "b"),
+        ("no other engine", "b"),
+    ] {
+        let mut site = Site::with_engines(&["a", "b"]);
+        site.report(ReportRequest { epoch: 2, ..report("b", &tokens(1)) });
+        let mut ticket = site.router.ticket(&mut site.route(&completion(1)).await, None, Observer::Gateway);
+        if case == "in the answer" {
+            ticket.first_token();
+        }
+        sleep(5 * SECOND).await;
+        match case {
+            "never sent" => ticket.cancel(),
+            "given up" | "much later" => ticket.abandon(),
+            _ => ticket.renew(),
+        }
+        if case == "answered since" {
+            ticket.complete();
+        }
+        sleep(if case == "much later" { 30 * SECOND } else { SECOND }).await;
+        let excluded: &[&str] = if case == "no other engine" { &["a"] } else { &[] };
+        assert_eq!(&*site.route_in("t", &completion(1), excluded, &[]).await.unwrap().replica.id, expected, "{case}");
     }
 }
 

@@ -7,6 +7,7 @@
 mod api;
 pub mod description;
 pub mod dialect;
+mod health;
 pub mod instructions;
 mod kind;
 mod llamacpp;

@@ -1,10 +1,10 @@
 //! Requests the pages that a dialect names.
 
+use crate::health::EngineHealth;
 use crate::kind::Kind;
 use crate::metrics::Metrics;
 use crate::models::ServedModel;
 use crate::pages::Pages;
-use crate::reading::EngineHealth;
 use futures::future::join_all;
 use prefixd_net::BaseUrl;
 use prefixd_net::http_client::{HttpClient, HttpError, HttpResponse, StatusCode};

@@ -3,6 +3,8 @@
 
 mod wire;
 
+pub use crate::health::EngineHealth;
+
 use crate::kind::Kind;
 use crate::metrics::Metrics;
 use crate::reader::PageReader;
@@ -10,24 +12,6 @@ use std::sync::Arc;
 
 /// Readings for which the pause page isn't requested after the engine has lacked it.
 const READINGS_WITHOUT_PAUSE_PAGE: u32 = 60;
-
-/// The health of an engine according to its own pages.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub enum EngineHealth {
-    /// It passes its health check.
-    #[default]
-    Ready,
-    /// It refuses connections.
-    Unreachable,
-    /// It didn't answer in time.
-    Hanging,
-    /// Its health page answers 5xx.
-    Unhealthy,
-    /// It was put to sleep.
-    Asleep,
-    /// It was paused, and keeps its requests.
-    Paused,
-}
 
 /// What an engine's pages say at one time.
 #[derive(Clone, Debug, Default, PartialEq)]

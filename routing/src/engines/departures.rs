@@ -9,6 +9,7 @@ use crate::engines::pool::{Registered, Reports};
 use crate::engines::scan::IndexScan;
 use prefixd_index::engine::{RegisteredEngine, ReplicaId};
 use prefixd_proto::inferencecache::registered_replica::Role;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,11 +22,21 @@ const MAX_FORMER: usize = 1_024;
 /// Time within which sidecars that are stopped together announce their shutdowns.
 const STOP_SPREAD_US: u64 = 10_000_000;
 
+/// Keeps one of a model's registrations for each rank of an engine, and finds out which are gone.
+pub(super) fn settle(mut all: Vec<Registered>) -> Vec<Registered> {
+    // A sidecar takes precedence over a node. A pod that reuses an address has a different replica id.
+    let place = |one: &Registered| (Arc::clone(&one.engine.id), one.record.registration.info.rank);
+    all.sort_by_key(|one| (place(one), one.reports == Reports::None, one.is_from_node(), Reverse(one.last_report_us)));
+    all.dedup_by_key(|one| place(one));
+    mark_gone(&mut all);
+    all
+}
+
 /// Sets [`Registered::is_gone`] for the registrations of one model.
 ///
 /// An engine that has left is gone if another engine reports, or has reported well after it. Otherwise only the
 /// sidecars may have stopped, and the engine is needed. An engine that the operator lists is never gone.
-pub(super) fn mark_gone(all: &mut [Registered]) {
+fn mark_gone(all: &mut [Registered]) {
     let reported_until_us = |one: &Registered| if one.is_reporting() { u64::MAX } else { one.last_report_us };
     let is_prefill = |one: &Registered| one.record.registration.info.role == Role::Prefill as i32;
     // Only an engine that the same callers can use for a whole request replaces another one.

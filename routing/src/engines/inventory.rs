@@ -3,7 +3,7 @@
 
 use crate::engines::addresses::Addresses;
 use crate::engines::config::{DEFAULT_POOL, DefinedPools, EngineConfig};
-use crate::engines::departures::{Former, SeenRegistrations};
+use crate::engines::departures::{Former, SeenRegistrations, settle};
 use crate::engines::discovery::{Directories, Discovered, DiscoveredPools};
 use crate::engines::dns::{Hosts, unresolved_finding};
 use crate::engines::engine::Engine;
@@ -473,7 +473,7 @@ impl Inventory {
         }
         let mut replicas = Vec::new();
         for (model, registrations) in by_model {
-            replicas.extend(Replica::of_model(registrations, &loads(&index.view, &self.tenant, &model)));
+            replicas.extend(Replica::of_model(settle(registrations), &loads(&index.view, &self.tenant, &model)));
         }
         replicas
     }

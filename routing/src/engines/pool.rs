@@ -2,7 +2,6 @@
 //! registered engines of a tenant. A registration supplies an engine's cache contents and load, but never adds a member
 //! to a list.
 
-use crate::engines::departures::mark_gone;
 use crate::engines::engine::{Engine, EngineView, Serves};
 use crate::engines::load::RankLoad;
 use crate::engines::name_set::{NameSet, normalized, url_of_name};
@@ -11,7 +10,6 @@ use prefixd_index::delta::Heartbeat;
 use prefixd_index::engine::{EngineState, EngineStatus, RegisteredEngine};
 use prefixd_kinds::description::Phase;
 use prefixd_net::BaseUrl;
-use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -123,7 +121,7 @@ pub(super) struct Registered {
     pub(super) reports: Reports,
     /// True if its last report announced a shutdown.
     pub(super) has_left: bool,
-    /// True if it has left, and is chosen only by name; see [`crate::engines::departures::mark_gone`].
+    /// True if it has left, and is chosen only by name; `departures` decides that.
     pub(super) is_gone: bool,
     /// See [`is_heartbeat_overdue`].
     pub(super) is_overdue: bool,
@@ -292,15 +290,9 @@ impl Replica {
         }
     }
 
-    /// Creates the replicas of one model. `loads` has their load reports.
-    pub(super) fn of_model(mut all: Vec<Registered>, loads: &Loads) -> Vec<Arc<Self>> {
-        // A sidecar takes precedence over a node. A pod that reuses an address has a different replica id.
-        let place = |one: &Registered| (Arc::clone(&one.engine.id), one.record.registration.info.rank);
-        all.sort_by_key(|one| {
-            (place(one), one.reports == Reports::None, one.is_from_node(), Reverse(one.last_report_us))
-        });
-        all.dedup_by_key(|one| place(one));
-        mark_gone(&mut all);
+    /// Creates the replicas of one model, from one registration for each rank in the order of their engines. `loads` has
+    /// their load reports.
+    pub(super) fn of_model(all: Vec<Registered>, loads: &Loads) -> Vec<Arc<Self>> {
         // The reporting engine that registered first decides what a block is.
         let with_blocks = all.iter().filter(|one| one.record.registration.info.block_tokens > 0);
         let first = with_blocks

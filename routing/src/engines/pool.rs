@@ -175,7 +175,8 @@ impl Reports {
 /// True if a producer that sends a heartbeat every second has missed several.
 pub(super) fn is_heartbeat_overdue(heartbeat: &Heartbeat, state: EngineState, now_us: u64) -> bool {
     // An empty report counts as a heartbeat too, but only a producer that reads its engine is expected every second.
-    let is_periodic = heartbeat.stats.is_some() || heartbeat.reading.is_some();
+    // Before its first reading, a sidecar states only the number of ranks.
+    let is_periodic = heartbeat.stats.is_some() || heartbeat.reading.is_some() || heartbeat.ranks > 0;
     is_periodic && now_us > state.last_report_us + HEARTBEAT_OVERDUE_US
 }
 

@@ -66,12 +66,16 @@ async fn a_stored_response_is_continued_while_the_sidecar_of_its_engine_restarts
 
 #[tokio::test(start_paused = true)]
 async fn a_registration_without_heartbeats_ends_when_another_tenant_takes_its_address() {
-    for end in ["announced", "killed", "expired"] {
+    for end in ["announced", "killed", "killed before its first reading", "expired"] {
         let mut site = Site::new(false);
         let sidecar = site.start_sidecar("b");
+        if end.ends_with("reading") {
+            let mut request = sidecar.request.lock();
+            (request.reading, request.ranks) = (None, 1);
+        }
         assert_eq!(site.chosen().await, "b");
         drop(sidecar);
-        if end != "killed" {
+        if !end.starts_with("killed") {
             site.leave("b");
         }
         if end == "expired" {

@@ -300,6 +300,12 @@ impl Engine {
         state.load.await_rank(rank, prefill);
     }
 
+    /// When a rank last computed something. If it has no counters of its own, or without a rank, when the engine did.
+    pub(crate) fn progress_at(&self, rank: Option<u32>) -> Option<Instant> {
+        let state = self.state.lock();
+        rank.and_then(|rank| state.load.progress_at(rank)).or(state.health.progress_at())
+    }
+
     /// Records a token of a stream.
     pub(crate) fn record_token(&self) {
         if !self.has_streamed.load(Ordering::Relaxed) {

@@ -1,7 +1,7 @@
 //! Filters that narrow a pool to the candidates of a request, in the order in which they are applied.
 
 use crate::Reason;
-use crate::engines::engine::{Engine, EngineView, Serves};
+use crate::engines::engine::{EngineView, Serves};
 use crate::engines::failures::{Failures, Observer};
 use crate::engines::health::Condition;
 use crate::engines::name_set::NameSet;
@@ -217,6 +217,8 @@ struct Rated<'r> {
     replica: &'r Arc<Replica>,
     confidence: Confidence,
     failures: Failures,
+    /// True if it has stalled, but clients may have provoked that verdict.
+    is_stall_unconfirmed: bool,
     is_below_queue_limit: bool,
 }
 
@@ -238,11 +240,14 @@ impl Filters {
         self.best_rated(replicas, phase, worst).iter().map(|one| Arc::clone(one.replica)).collect()
     }
 
-    /// Removes the replicas of an engine, if another engine works.
-    pub(crate) fn avoid(self, replicas: &mut Replicas, engine: &Engine) {
-        let others: Replicas = replicas.iter().filter(|replica| replica.engine.id != engine.id).cloned().collect();
-        if !self.best_rated(&others, Role::Decode, Confidence::Works).is_empty() {
-            *replicas = others;
+    /// Keeps the preferred replicas that are most likely to work, however few they are, unless none is likely to.
+    pub(crate) fn keep_safest(self, replicas: &mut Replicas, is_preferred: impl Fn(&Replica) -> bool) {
+        let preferred: Replicas = replicas.iter().filter(|replica| is_preferred(replica)).cloned().collect();
+        let rated = self.rate(&preferred, Role::Decode);
+        let Some(best) = rated.iter().map(|one| one.confidence).min() else { return };
+        if best <= Confidence::Possible {
+            let decode = rated.iter().filter(|one| one.confidence == best).map(|one| one.replica);
+            *replicas = decode.chain(preferred.iter().filter(|one| one.role == Role::Prefill)).cloned().collect();
         }
     }
 
@@ -292,13 +297,20 @@ impl Filters {
                 Observer::Proxy => view.failures,
                 Observer::Gateway => view.failures.worse(view.reported_failures),
             };
-            all.push(Rated { replica, confidence, failures, is_below_queue_limit });
+            let is_stall_unconfirmed = view.is_stall_unconfirmed
+                && confidence == Confidence::NoProgress
+                && view.service == Service::Active
+                && !replica.has_lost_sidecar();
+            all.push(Rated { replica, confidence, failures, is_stall_unconfirmed, is_below_queue_limit });
         }
         let working = all.iter().filter(|one| one.confidence == Confidence::Works);
         let limit = Failures::limit(working.map(|one| one.failures));
+        let is_any_working = all.iter().any(|one| one.confidence == Confidence::Works);
         for one in &mut all {
             if one.confidence == Confidence::Works && one.failures.exceed(limit) {
                 one.confidence = Confidence::FailsOften;
+            } else if one.is_stall_unconfirmed && is_any_working {
+                one.confidence = Confidence::Ejected;
             }
         }
         all
@@ -314,7 +326,6 @@ impl Filters {
         match view.condition {
             Condition::Hanging | Condition::Unhealthy | Condition::Asleep | Condition::Paused => Confidence::Broken,
             Condition::Unreachable | Condition::Stopping => Confidence::Unreachable,
-            Condition::NoProgress if view.is_stall_unconfirmed && !replica.has_lost_sidecar() => Confidence::Ejected,
             Condition::NoProgress => Confidence::NoProgress,
             Condition::Ejected => Confidence::Ejected,
             Condition::Healthy if !self.are_ready && replica.is_shutting_down(view, self.now_us) => {

@@ -7,6 +7,7 @@ use crate::pick::{LoadReport, Reading, WorkCounters};
 use prefixd_kinds::metrics::{Metrics, RankMetrics};
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Time after which one of several ranks is considered stalled if it has work and shows no progress.
 const RANK_SILENCE_US: u64 = 10_000_000;
@@ -81,6 +82,8 @@ struct Rank {
     silent_since_us: Option<u64>,
     /// Cluster time by which it must show progress, because it has received a request since its last progress.
     due_us: Option<u64>,
+    /// When its counter of work last showed progress, or was first read.
+    progress_at: Option<Instant>,
     /// Cache hits that transferred prompts have caused, and that haven't been subtracted from the metrics yet.
     repeated_tokens: f64,
     /// Cluster time of the reading before the latest transfer.
@@ -129,6 +132,7 @@ impl Load {
                 if has_work && !has_advanced && now.work_counter.is_some() {
                     rank.silent_since_us = before.silent_since_us.or(Some(read_us));
                 }
+                rank.progress_at = before.progress_at.filter(|_| !has_advanced);
                 rank.due_us = before.due_us.filter(|due_us| !has_advanced && (has_work || read_us < *due_us));
             }
             if now.running.is_some() || now.waiting.is_some() {
@@ -137,6 +141,7 @@ impl Load {
                 activity.counts_tokens |= now.work_counter.is_some();
                 activity.has_work |= has_work;
             }
+            rank.progress_at = now.work_counter.map(|_| rank.progress_at.unwrap_or_else(Instant::now));
             self.ranks.insert(number, Rank { metrics: now, ..rank });
         }
         if let Some(activity) = &mut change.activity {
@@ -206,6 +211,11 @@ impl Load {
             return false;
         };
         self.read_us >= since_us + RANK_SILENCE_US && (*due_us..due_us + RANK_TRIAL_US).contains(&self.read_us)
+    }
+
+    /// When a rank last computed something, at the latest; `None` if it has no counter that shows that.
+    pub(super) fn progress_at(&self, number: u32) -> Option<Instant> {
+        self.ranks.get(&number)?.progress_at
     }
 
     /// Numbers of the ranks, in ascending order; empty if they aren't known.

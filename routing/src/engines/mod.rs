@@ -40,7 +40,7 @@ mod role_problems;
 pub(crate) mod roles;
 mod scan;
 pub(crate) mod service;
-mod silent_requests;
+pub(crate) mod silent_requests;
 mod slot_queue;
 pub(crate) mod tenant;
 mod waking;

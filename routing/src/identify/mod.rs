@@ -25,7 +25,7 @@ use crate::tokenize::tokens::Tokens;
 use crate::tokenize::{PromptTokenizer, Target};
 use blocks::BlockScheme;
 use placements::Placements;
-use prefixd_routing_protocols::live::{self, update::Kind};
+use prefixd_routing_protocols::live::{self, Sighting, update::Kind};
 use recent_prompts::{RecentPrompts, Sent};
 use std::sync::Arc;
 use std::time::Duration;
@@ -143,7 +143,7 @@ pub(crate) enum Coverage {
     Whole,
     /// The replica doesn't report all blocks, or some turns weren't tokenized.
     Partial,
-    /// The replica reports its blocks, but the node may not know their tokens; see [`SentPrefix::is_unseen`].
+    /// The replica reports its blocks, but the node may not know their tokens; see [`Sighting::Unseen`].
     Unseen,
 }
 
@@ -301,7 +301,8 @@ impl Identifier {
         now_us: u64,
     ) -> Placed {
         let scope = scheme.scope;
-        let mut placed = Placed::new(Arc::clone(&replica.key), now_us, coverage == Coverage::Unseen);
+        let sighting = if coverage == Coverage::Unseen { Sighting::Unseen } else { Sighting::Pending };
+        let mut placed = Placed::new(Arc::clone(&replica.key), now_us, sighting);
         if replica.engine.kind().profile().keeps_only_latest_prompt {
             self.placements.record_latest(scope, &mut placed, now_us);
         }
@@ -342,16 +343,17 @@ impl Identifier {
 
     /// Takes back, on all nodes, the placements of a prompt that its replica has failed.
     pub(crate) fn withdraw(&self, placed: &Placed) {
-        _ = placed.outcome.set(Outcome::Failed);
+        _ = placed.outcome.set(Outcome::Dropped);
         let message = live::Placements { withdrawn: true, ..placed.message(0) };
         self.hear_placements(&message, 0);
         self.outbox.publish("", || Kind::Placements(message));
     }
 
-    /// Sets [`SentPrefix::is_unseen`] for the placements of a prompt, on all nodes.
-    pub(crate) fn set_unseen(&self, placed: &mut Placed, is_unseen: bool, now_us: u64) {
-        if self.placements.set_unseen(placed, is_unseen, now_us) {
-            self.outbox.publish("", || Kind::Placements(placed.message(now_us)));
+    /// Records on all nodes whether the index has shown the blocks of a prompt.
+    pub(crate) fn record_sighting(&self, placed: &Placed, sighting: Sighting, now_us: u64) {
+        let news = self.placements.record_sighting(placed, sighting, now_us);
+        if !news.is_empty() {
+            self.outbox.publish_deferred("", || Kind::Placements(news.message(now_us)));
         }
     }
 

@@ -4,7 +4,7 @@
 use crate::identify::{Key, read_digest};
 use crate::recent::Recent;
 use crate::request::prompt::Digests;
-use prefixd_routing_protocols::live::{self, Placement};
+use prefixd_routing_protocols::live::{self, Placement, Sighting};
 use std::cmp::Reverse;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -23,8 +23,6 @@ const SEARCHED_AT_END: usize = 512;
 const MIN_SHARED_BYTES: usize = 1 << 10;
 /// Maximum number of placements in one update of the live state.
 const PLACEMENTS_PER_MESSAGE: usize = 256;
-/// Time by which the nodes may disagree about when a prompt was sent.
-const SENT_TOLERANCE_US: u64 = 2_000_000;
 
 /// A replica that has received a prefix.
 #[derive(Clone)]
@@ -32,8 +30,7 @@ struct Holder {
     /// Key of the replica.
     replica: Arc<str>,
     sent_us: u64,
-    /// See [`SentPrefix::is_unseen`].
-    is_unseen: bool,
+    sighting: Sighting,
 }
 
 /// Replicas by the prefixes of their prompts.
@@ -56,7 +53,8 @@ pub(crate) struct Placed {
 #[derive(Copy, Clone)]
 pub(crate) enum Outcome {
     Computed(Instant),
-    Failed,
+    /// It has failed the prompt, or the client has left before the first token.
+    Dropped,
 }
 
 /// The longest prefix of a prompt that a replica has received.
@@ -67,8 +65,8 @@ pub(crate) struct SentPrefix {
     pub(crate) share: f64,
     /// Cluster time in microseconds.
     pub(crate) sent_us: u64,
-    /// True if the index hasn't shown the prompt's blocks on the replica, so that their absence is no eviction.
-    pub(crate) is_unseen: bool,
+    /// While that of the prefix is pending, the result for the longest shorter prefix that has one.
+    pub(crate) sighting: Sighting,
 }
 
 /// The replica that received the previous turn of a conversation.
@@ -82,8 +80,12 @@ pub(crate) struct PreviousTurn {
 }
 
 impl Placed {
-    pub(super) fn new(replica: Arc<str>, sent_us: u64, is_unseen: bool) -> Self {
-        Self { holder: Holder { replica, sent_us, is_unseen }, keys: Vec::new(), outcome: Arc::default() }
+    pub(super) fn new(replica: Arc<str>, sent_us: u64, sighting: Sighting) -> Self {
+        Self { holder: Holder { replica, sent_us, sighting }, keys: Vec::new(), outcome: Arc::default() }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.keys.is_empty()
     }
 
     /// The same for other nodes.
@@ -114,15 +116,17 @@ impl Placements {
         placed.keys.push(key);
     }
 
-    /// Sets [`SentPrefix::is_unseen`] for the prefixes of a request. Returns true if that is a change.
-    pub(super) fn set_unseen(&self, placed: &mut Placed, is_unseen: bool, now_us: u64) -> bool {
-        if std::mem::replace(&mut placed.holder.is_unseen, is_unseen) == is_unseen {
-            return false;
-        }
+    /// Records a sighting for the prefixes of a request. Returns those for which it is news.
+    pub(super) fn record_sighting(&self, placed: &Placed, sighting: Sighting, now_us: u64) -> Placed {
+        let mut news = Placed::new(Arc::clone(&placed.holder.replica), placed.holder.sent_us, sighting);
+        let is_behind = |one: &Holder| one.replica == placed.holder.replica && one.sighting < sighting;
         for key in &placed.keys {
-            self.insert(*key, placed.holder.clone(), now_us);
+            if self.holders.get(key).is_some_and(|holders| holders.iter().any(is_behind)) {
+                self.insert(*key, news.holder.clone(), now_us);
+                news.keys.push(*key);
+            }
         }
-        true
+        news
     }
 
     /// False if no placement is unseen.
@@ -143,7 +147,7 @@ impl Placements {
     pub(super) fn hear(&self, placement: &Placement, now_us: u64) {
         if let Some(digest) = read_digest(&placement.digest) {
             let sent_us = now_us.saturating_sub(placement.age_us);
-            let holder = Holder { replica: placement.replica.as_str().into(), sent_us, is_unseen: placement.is_unseen };
+            let holder = Holder { replica: placement.replica.as_str().into(), sent_us, sighting: placement.sighting() };
             self.insert((placement.scope, digest), holder, now_us);
         }
     }
@@ -175,22 +179,22 @@ impl Placements {
         }
     }
 
-    fn insert(&self, key: Key, holder: Holder, now_us: u64) {
-        if holder.is_unseen {
+    fn insert(&self, key: Key, mut holder: Holder, now_us: u64) {
+        if holder.sighting == Sighting::Unseen {
             self.unseen_until_us.fetch_max(holder.sent_us + EXPIRE_US, Ordering::Relaxed);
         }
         self.holders.remove_expired(&key, |holders| holders.iter().all(|one| now_us > one.sent_us + EXPIRE_US));
         self.holders.update(key, |holders| {
-            let is_replaced = |one: &Holder| one.replica == holder.replica && one.sent_us <= holder.sent_us;
-            if holders.is_none_or(|holders| holders.iter().all(is_replaced)) {
+            let holders = holders.map_or(&[][..], |holders| holders);
+            if let Some(earlier) = holders.iter().find(|one| one.replica == holder.replica) {
+                holder.sent_us = holder.sent_us.max(earlier.sent_us);
+                holder.sighting = holder.sighting.max(earlier.sighting);
+            }
+            let mut holders: Vec<_> = holders.iter().filter(|one| one.replica != holder.replica).cloned().collect();
+            if holders.is_empty() {
                 return Arc::new([holder]);
             }
-            let mut holders = holders.map(|holders| holders.to_vec()).unwrap_or_default();
-            match holders.iter_mut().find(|one| one.replica == holder.replica) {
-                Some(newer) if newer.sent_us > holder.sent_us + SENT_TOLERANCE_US => {}
-                Some(one) => *one = Holder { sent_us: holder.sent_us.max(one.sent_us), ..holder },
-                None => holders.push(holder),
-            }
+            holders.push(holder);
             holders.sort_by_key(|one| Reverse(one.sent_us));
             holders.truncate(MAX_HOLDERS);
             holders.into()
@@ -211,10 +215,16 @@ impl Placements {
         let mut found: Vec<SentPrefix> = Vec::new();
         for (key, bytes) in sampled(scope, digests, SEARCHED_AT_END) {
             let Some(holders) = self.holders.get(&key) else { continue };
-            for &Holder { ref replica, sent_us, is_unseen } in holders.iter() {
-                if now_us <= sent_us + EXPIRE_US && found.iter().all(|other| other.replica != *replica) {
-                    let share = bytes as f64 / digests.end.bytes.max(1) as f64;
-                    found.push(SentPrefix { replica: Arc::clone(replica), share, sent_us, is_unseen });
+            for holder in holders.iter().filter(|holder| now_us <= holder.sent_us + EXPIRE_US) {
+                let Holder { replica, sent_us, sighting } = holder;
+                match found.iter_mut().find(|longer| longer.replica == *replica) {
+                    Some(longer) if longer.sighting == Sighting::Pending => longer.sighting = *sighting,
+                    Some(_) => {}
+                    None => {
+                        let share = bytes as f64 / digests.end.bytes.max(1) as f64;
+                        let replica = Arc::clone(replica);
+                        found.push(SentPrefix { replica, share, sent_us: *sent_us, sighting: *sighting });
+                    }
                 }
             }
         }
@@ -232,7 +242,7 @@ fn message((scope, digest): Key, holder: &Holder, now_us: u64) -> Placement {
         digest: digest.to_be_bytes().into(),
         replica: holder.replica.to_string(),
         age_us: now_us.saturating_sub(holder.sent_us),
-        is_unseen: holder.is_unseen,
+        sighting: holder.sighting.into(),
     }
 }
 
@@ -263,7 +273,7 @@ mod tests {
         let mut now_us = 0;
         for digest in 0..5 * per_period {
             now_us += EXPIRE_US / per_period;
-            let holder = Holder { replica: "a".into(), sent_us: now_us, is_unseen: false };
+            let holder = Holder { replica: "a".into(), sent_us: now_us, sighting: Sighting::Pending };
             placements.hear(&message((0, digest.into()), &holder, now_us), now_us);
         }
         let mut current = 0;

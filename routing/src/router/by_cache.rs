@@ -15,7 +15,7 @@ use crate::router::resolve::Resolved;
 use crate::router::route::PromptRecords;
 use crate::router::select::{Candidates, Matches};
 use crate::router::selection::Selection;
-use crate::router::sighting::Sighting;
+use crate::router::sighting::AwaitedPrompt;
 use crate::router::steps::limit_prefill_engines;
 use crate::router::waiting::{NoRoute, claim_of_prompt, claim_of_size};
 use crate::{Freshness, IndexView, Reason};
@@ -212,7 +212,7 @@ impl Router {
                 tokenized: Arc::new(found.tokenized.map(OnceLock::from).unwrap_or_default()),
             }));
         }
-        let sighting = placements.as_ref().filter(|_| needs_sighting).map(|placed| Sighting {
+        let awaited = placements.as_ref().filter(|_| needs_sighting).map(|placed| AwaitedPrompt {
             identifier: Arc::clone(&self.identifier),
             index: Arc::clone(&self.index),
             permits: Arc::clone(&self.sightings),
@@ -223,9 +223,9 @@ impl Router {
             on_decoder: decoder_placements.clone(),
         });
         if let Some(rest) = found.rest {
-            assign_when_tokenized(selection, evidence.as_deref(), rest, scheme.block_tokens, sighting);
-        } else if let Some(sighting) = sighting {
-            sighting.start(&first_blocks);
+            assign_when_tokenized(selection, evidence.as_deref(), rest, scheme.block_tokens, awaited);
+        } else if let Some(awaited) = awaited {
+            awaited.start(&first_blocks);
         }
         let token_ids = found.tokens.filter(|_| request.wants_token_ids).map(|tokens| tokens.ids);
         PromptRecords { token_ids, evidence, placements, decoder_placements }
@@ -293,14 +293,14 @@ fn assign_when_tokenized(
     evidence: Option<&Evidence>,
     rest: JoinHandle<Option<Identified>>,
     block_tokens: u32,
-    sighting: Option<Sighting>,
+    awaited: Option<AwaitedPrompt>,
 ) {
     let assigned = selection.assigned.clone();
     let for_journal = evidence.map(|evidence| Arc::clone(&evidence.tokenized));
     tokio::spawn(async move {
         let Ok(Some(found)) = rest.await else { return };
-        if let Some((sighting, first)) = sighting.zip(found.sequences.first()) {
-            sighting.start(first);
+        if let Some((awaited, first)) = awaited.zip(found.sequences.first()) {
+            awaited.start(first);
         }
         let Some(first) = found.sequences.first().filter(|first| first.is_complete) else { return };
         if let Some((for_journal, tokenized)) = for_journal.zip(found.tokenized) {

@@ -261,7 +261,7 @@ impl Router {
     async fn candidates(&self, resolved: &Resolved<'_>, conversation: u64, round: Round) -> Result<Candidates, Reason> {
         let Resolved { request, tenant, model, .. } = resolved;
         let filters = self.request_filters(resolved);
-        let silent = tenant.silent_requests.engine_of(resolved.fingerprint());
+        let silent = tenant.silent_requests.receiver_of(resolved.fingerprint());
         let is_usual = resolved.owner.is_none()
             && silent.is_none()
             && request.excluded.is_empty()
@@ -270,7 +270,7 @@ impl Router {
         let all = || async {
             let mut serving = serving(resolved, round.is_repeated).await?;
             if let Some(silent) = &silent {
-                filters.avoid(&mut serving.replicas, silent);
+                filters.keep_safest(&mut serving.replicas, |replica| !silent.includes(replica));
             }
             let filters = self.filters_for(resolved, &serving.replicas, round.policy);
             Candidates::new(Arc::clone(tenant), serving, model, filters)

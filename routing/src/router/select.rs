@@ -21,6 +21,7 @@ use crate::router::selection::Selection;
 use crate::tokenize::Target;
 use crate::{IndexView, Reason};
 use prefixd_index::fingerprint;
+use prefixd_routing_protocols::live::Sighting;
 use std::sync::Arc;
 
 /// Assumed block size of an engine that doesn't report it, in tokens.
@@ -367,17 +368,15 @@ impl Candidates {
         let is_complete = |replica: &Arc<Replica>| self.is_reported(replica) && replica.incomplete_since_us.is_none();
         let needs_placements = !known.is_covered_by_index() || !self.all().chain(&self.peers).all(is_complete);
         let mut placements = if needs_placements || may_differ { placements() } else { Vec::new() };
-        let (runs, best_blocks) = self.runs_in_index(index, &hashes);
         if known.is_exact {
-            let shown_share = f64::from(best_blocks) / f64::from(usable.max(1));
-            if may_differ && placements.first().is_some_and(|longest| longest.is_unseen && longest.share > shown_share)
-            {
+            if may_differ && placements.first().is_some_and(|longest| longest.sighting == Sighting::Unseen) {
                 // The engine has other tokens for this conversation, so only its placements can locate it.
                 let known = PromptBlocks { blocks: Arc::default(), is_exact: false, ..known };
                 return Matches::new(known, Vec::new(), 0, placements);
             }
             placements.retain(|prefix| self.may_hold(index, &known, prefix));
         }
+        let (runs, best_blocks) = self.runs_in_index(index, &hashes);
         Matches::new(known, runs, best_blocks, placements)
     }
 

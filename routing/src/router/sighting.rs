@@ -10,6 +10,7 @@ use crate::engines::pool::Replica;
 use crate::identify::blocks::BlockScheme;
 use crate::identify::{Identifier, Outcome, Placed, PromptBlocks};
 use prefixd_index::fingerprint;
+use prefixd_routing_protocols::live::Sighting;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -24,11 +25,12 @@ const PATIENCE_AFTER_PREFILL: Duration = Duration::from_secs(5);
 const PATIENCE: Duration = Duration::from_secs(20);
 /// Time after which the blocks are no longer looked for.
 const MAX_WAIT: Duration = Duration::from_secs(120);
-/// Maximum number of prompts that are looked for. Further prompts are unseen.
+/// Maximum number of prompts that are looked for. Further prompts are unseen. Prompts that are already unseen
+/// get at most half.
 pub(super) const MAX_SIGHTINGS: usize = 8_192;
 
 /// A prompt whose blocks a replica should report.
-pub(super) struct Sighting {
+pub(super) struct AwaitedPrompt {
     pub(super) identifier: Arc<Identifier>,
     pub(super) index: ReadIndex,
     pub(super) permits: Arc<Semaphore>,
@@ -41,33 +43,36 @@ pub(super) struct Sighting {
     pub(super) on_decoder: Option<Placed>,
 }
 
-impl Sighting {
+impl AwaitedPrompt {
     /// Looks for the last block of a prompt that an engine could reuse, in the background.
-    pub(super) fn start(mut self, known: &PromptBlocks) {
+    pub(super) fn start(self, known: &PromptBlocks) {
         let usable_tokens = known.tokens.saturating_sub(1).min(self.max_cached_tokens.unwrap_or(u32::MAX));
         let usable = usable_tokens.checked_div(self.scheme.block_tokens).unwrap_or(0);
         let Some(&block) = known.blocks.iter().take(usable as usize).next_back() else { return };
-        let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else { return self.set_unseen(true) };
+        let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else { return self.record(Sighting::Unseen) };
         tokio::spawn(async move {
             self.wait_for(block).await;
             drop(permit);
         });
     }
 
-    async fn wait_for(mut self, block: u64) {
+    async fn wait_for(self, block: u64) {
         let started = Instant::now();
         let mut interval = FIRST_INTERVAL;
         while started.elapsed() < MAX_WAIT {
             let due = match self.placed.outcome.get() {
-                Some(Outcome::Failed) => return,
+                Some(Outcome::Dropped) => return,
                 Some(Outcome::Computed(at)) => (started + PATIENCE).min(*at + PATIENCE_AFTER_PREFILL),
                 None => started + PATIENCE,
             };
             if self.is_in_index(block) {
-                return self.set_unseen(false);
+                return self.record(Sighting::Seen);
             }
             if Instant::now() >= due {
-                self.set_unseen(true);
+                self.record(Sighting::Unseen);
+                if self.permits.available_permits() < MAX_SIGHTINGS / 2 {
+                    return;
+                }
             }
             tokio::time::sleep(interval).await;
             interval = MAX_INTERVAL.min(2 * interval);
@@ -79,10 +84,10 @@ impl Sighting {
         scope.and_then(|scope| scope.tier(&(self.index)(), &self.replica.id, fingerprint::to_bytes(block))).is_some()
     }
 
-    fn set_unseen(&mut self, is_unseen: bool) {
+    fn record(&self, sighting: Sighting) {
         let now_us = (self.index)().now_us;
-        for placed in std::iter::once(&mut self.placed).chain(&mut self.on_decoder) {
-            self.identifier.set_unseen(placed, is_unseen, now_us);
+        for placed in std::iter::once(&self.placed).chain(&self.on_decoder) {
+            self.identifier.record_sighting(placed, sighting, now_us);
         }
     }
 }

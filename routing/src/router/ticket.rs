@@ -4,6 +4,7 @@
 use crate::engines::engine::{Engine, Serves};
 use crate::engines::failures::{Blame, Observer};
 use crate::engines::health::{Caller, TimedPrefill};
+use crate::engines::silent_requests::Receiver;
 use crate::identify::{Identifier, Outcome, Placed};
 use crate::live::Assigned;
 use crate::metrics::RouterMetrics;
@@ -43,6 +44,8 @@ pub(crate) struct Ticket {
     is_inference: bool,
     is_stream: bool,
     fingerprint: u64,
+    /// The data-parallel rank that computes the prompt, if the engine has several.
+    rank: Option<u32>,
     /// The most tokens of the prompt that the engine has to compute.
     most_tokens: u32,
     /// True while the engine's health counts the request as open.
@@ -116,6 +119,7 @@ impl Router {
             is_inference: summary.is_inference,
             is_stream: summary.is_stream,
             fingerprint: summary.fingerprint,
+            rank: first.rank,
             most_tokens,
             is_open: summary.is_inference,
             awaited,
@@ -142,7 +146,7 @@ impl Ticket {
             self.engine.health().record_prefill(prefill, now - self.sent_at);
         }
         self.engine.record_success(self.observer, now);
-        self.confirm_placements();
+        self.set_outcome(Outcome::Computed(Instant::now()));
     }
 
     /// Observes the decode engine instead of the prefill engine.
@@ -324,6 +328,7 @@ impl Ticket {
     pub(crate) fn abandon(&mut self) {
         self.record_wait(Duration::ZERO);
         self.stop_awaiting(true);
+        self.set_outcome(Outcome::Dropped);
         self.cancel();
     }
 
@@ -382,7 +387,7 @@ impl Ticket {
 
     fn record_success(&mut self) {
         self.metrics.responses("ok").inc();
-        self.confirm_placements();
+        self.set_outcome(Outcome::Computed(Instant::now()));
         self.decoder_placements = None;
         if self.is_inference {
             self.engine.record_success(self.observer, Instant::now());
@@ -394,9 +399,10 @@ impl Ticket {
         }
     }
 
-    fn confirm_placements(&mut self) {
+    /// Records what has become of the prompt. Its placements are no longer withdrawn.
+    fn set_outcome(&mut self, outcome: Outcome) {
         if let Some(placed) = self.placements.take() {
-            _ = placed.outcome.set(Outcome::Computed(Instant::now()));
+            _ = placed.outcome.set(outcome);
         }
     }
 
@@ -409,7 +415,8 @@ impl Ticket {
     /// Records that the gateway has waited until now. `prefill` is the part of that time in which no progress is due.
     fn record_wait(&self, prefill: Duration) {
         if self.is_open {
-            self.assigned.tenant.silent_requests.record(self.fingerprint, &self.engine, self.sent_at + prefill);
+            let receiver = Receiver { engine: Arc::clone(&self.engine), rank: self.rank };
+            self.assigned.tenant.silent_requests.record(self.fingerprint, &receiver, self.sent_at + prefill);
         }
     }
 
@@ -442,6 +449,9 @@ impl Drop for Ticket {
         }
         if self.has_separate_prefill {
             self.withdraw_placements();
+        }
+        if self.observer == Observer::Proxy {
+            self.set_outcome(Outcome::Dropped);
         }
         let has_waited = self.sent_at.elapsed() >= MIN_WAIT;
         let progress = match self.observer {

@@ -126,7 +126,9 @@ class Choices:
             key = _model_key(call, _parse(call.body))
             with self._lock:
                 model = self._models.get(key)
-                if model is not None and (response.reason != "no_engine" or now >= model.listed_at + _EMPTY_CLUSTER_S):
+                if model is None or (response.HasField("engine") and model.version == 0):
+                    return
+                if response.reason != "no_engine" or now >= model.listed_at + _EMPTY_CLUSTER_S:
                     self._models[key] = _Model()
 
     def learn_registered(self, tenant: str, name: str, engines: list[Engine]) -> None:

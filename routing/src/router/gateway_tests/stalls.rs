@@ -198,6 +198,47 @@ async fn a_request_that_hangs_everywhere_leaves_half_of_the_engines_unless_their
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_stalled_engine_gets_no_retry_and_ranks_behind_one_whose_sidecar_restarts() {
+    let (mut site, _sidecars) = Site::with_sidecars().await;
+    let _others = ["c", "d"].map(|replica| site.start_sidecar(replica));
+    sleep(SECOND).await;
+    let mut tickets = Vec::new();
+    for replica in ["b", "c", "d"] {
+        for seed in 0..2 {
+            let body = json!({"model": "m", "prompt": tokens(seed), "stream": true});
+            let mut route = site.route_in("t", &body, &[], &[replica]).await.unwrap();
+            tickets.push(site.router.ticket(&mut route, None, Observer::Gateway));
+        }
+    }
+    assert_eq!(site.stalled_after(6).await, "b c d");
+    tickets.iter_mut().for_each(Ticket::abandon);
+    let retry = json!({"model": "m", "prompt": tokens(0), "stream": true});
+    let routes = futures::future::join_all((0..20).map(|_| site.route(&retry))).await;
+    assert!(routes.iter().all(|route| &*route.replica.id == "a"));
+
+    let epoch = site.register("t", "e", "http://e.invalid:8000");
+    site.report(ReportRequest { epoch, leaving: true, ..report("e", &[]) });
+    assert_eq!(site.chosen_in("t", &[], &["b", "e"]).await, "e");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_retry_of_a_request_that_a_rank_has_left_unanswered_goes_to_the_working_rank() {
+    let mut site = Site::new(false);
+    let sidecar = site.start_sidecar("b");
+    site.register_rank("t", "b1", "http://b.invalid:8000", 1);
+    site.report(report("b", &tokens(1)));
+    sidecar.change(|reading| reading.ranks.push(RankReading { rank: 1, ..reading.ranks[0] }));
+    sleep(2 * SECOND).await;
+    let ticket = site.router.ticket(&mut site.route(&completion(1)).await, None, Observer::Gateway);
+    for generated in 1..=6 {
+        sidecar.change(|reading| reading.ranks[1].work_counter = Some(generated));
+        sleep(SECOND).await;
+    }
+    ticket.renew();
+    assert_eq!(&*site.route(&completion(1)).await.replica.id, "b1");
+}
+
+#[tokio::test(start_paused = true)]
 async fn prompts_that_their_gateways_give_up_explain_no_further_silence() {
     for tokens in [100, 30_000] {
         let (site, _) = Site::with_sidecars().await;

@@ -132,3 +132,36 @@ async fn a_prompt_that_its_engine_has_failed_gets_no_placement_later() {
     pass(40).await;
     assert_eq!(site.predicted(&chat).await, (0, true));
 }
+
+#[tokio::test]
+async fn a_conversation_without_pauses_becomes_an_estimate_too() {
+    let mut site = Site::with_tokenizer();
+    let mut chat = Chat::new(3);
+    for _ in 0..8 {
+        site.answer(&chat, &chat.other_tokens(), true).await;
+        pass(1).await;
+        chat.next_turn();
+    }
+    let (tokens, is_exact) = site.predicted(&chat).await;
+    assert!(tokens > WORDS && !is_exact, "{tokens} tokens");
+}
+
+#[tokio::test]
+async fn a_prompt_that_is_never_computed_leaves_the_index_in_use() {
+    for is_cancelled in [true, false] {
+        let mut site = Site::with_tokenizer();
+        let (mut first, lost) = (Chat::new(3), Chat::new(4));
+        site.answer(&first, &first.tokens(), true).await;
+        pass(1).await;
+        first.next_turn();
+        let body = if is_cancelled { first.body() } else { lost.body() };
+        let mut route = site.route_in("t", &body, &[], &["b"]).await.unwrap();
+        if is_cancelled {
+            site.router.ticket(&mut route, None, Observer::Gateway).abandon();
+        }
+        pass(40).await;
+        assert_eq!(site.predicted(&Chat::new(5)).await, (64, true), "cancelled: {is_cancelled}");
+        site.cache(&[]);
+        assert_eq!(site.predicted(&first).await, (0, true), "cancelled: {is_cancelled}");
+    }
+}

@@ -1,6 +1,7 @@
 //! `prefixd ctl engine` on a node without any setting.
 
 use super::*;
+use prefixd_harness::command_line::prefixd;
 use prefixd_proto::engine::RegisterRequest;
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
 use prefixd_proto::gateway::ChooseRequest;

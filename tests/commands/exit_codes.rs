@@ -3,7 +3,6 @@
 use super::*;
 use clap::Parser;
 use prefixd::commands::{Cli, Command, run};
-use prefixd_harness::command_line::prefixd;
 use std::io::Write;
 use std::process::ExitCode;
 

@@ -368,15 +368,17 @@ impl Candidates {
         let is_complete = |replica: &Arc<Replica>| self.is_reported(replica) && replica.incomplete_since_us.is_none();
         let needs_placements = !known.is_covered_by_index() || !self.all().chain(&self.peers).all(is_complete);
         let mut placements = if needs_placements || may_differ { placements() } else { Vec::new() };
+        let (runs, best_blocks) = self.runs_in_index(index, &hashes);
         if known.is_exact {
-            if may_differ && placements.first().is_some_and(|longest| longest.sighting == Sighting::Unseen) {
+            let is_unseen = placements.first().is_some_and(|longest| longest.sighting == Sighting::Unseen);
+            // A match of the whole sequence proves that its tokens are right.
+            if may_differ && is_unseen && best_blocks < usable {
                 // The engine has other tokens for this conversation, so only its placements can locate it.
                 let known = PromptBlocks { blocks: Arc::default(), is_exact: false, ..known };
                 return Matches::new(known, Vec::new(), 0, placements);
             }
             placements.retain(|prefix| self.may_hold(index, &known, prefix));
         }
-        let (runs, best_blocks) = self.runs_in_index(index, &hashes);
         Matches::new(known, runs, best_blocks, placements)
     }
 

@@ -1,5 +1,5 @@
-//! Choose on nodes without a setting of the router. The first call starts all routers, which then share one ledger,
-//! and answer while gateways, the owner and the quorum are lost.
+//! Choose on nodes without a setting of the router. Their routers share one ledger, and answer while gateways, the
+//! owner and the quorum are lost.
 
 use futures::future::join_all;
 use prefixd_harness::cluster::{Cluster, Node, channel};
@@ -100,13 +100,8 @@ async fn sum(nodes: &[Node], series: &str) -> f64 {
     join_all(nodes.iter().map(|node| metric(node, series))).await.into_iter().sum()
 }
 
-/// Waits until all nodes have a router, and one of them makes all choices. Returns that node.
+/// Waits until one node makes all choices. Returns that node.
 async fn wait_for_owner(cluster: &Cluster) -> usize {
-    let has_routers = async || match cluster.nodes.iter().find(|node| !node.thread_names().contains("engines")) {
-        Some(node) => Err(format!("{} has none", node.name)),
-        None => Ok(()),
-    };
-    cluster.wait("the routers", has_routers).await;
     let attempt = async || {
         let mut owners = Vec::new();
         let mut asking = 0;
@@ -154,10 +149,9 @@ fn long_request() -> ChooseRequest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_on_all_nodes_count_once_and_any_of_the_nodes_takes_the_progress() {
-    // With a setting, the first node's router runs from the start, and owns all models.
+    // With a setting, the first node owns all models.
     for flags in [&[][..], &["--engine-networks=none"]] {
         let cluster = start(flags).await;
-        assert!(!cluster.nodes[1].thread_names().contains("engines"));
         serve(&hosts(&cluster), 1, &turn(0, 0)).await;
         let owner = wait_for_owner(&cluster).await;
         assert!(flags.is_empty() || owner == 0);
@@ -210,7 +204,6 @@ async fn conversations_keep_their_engines_through_restarts_and_upgrades() {
         node.stop_cleanly().await;
     }
     cluster.start().await;
-    assert!(cluster.nodes.iter().all(|node| !node.thread_names().contains("engines")));
     assert_homes(2, 4).await;
     cluster.assert_no_panic();
 }

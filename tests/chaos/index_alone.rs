@@ -1,4 +1,4 @@
-//! Nodes without a setting of the router run only the index service, and still share the heartbeats of engines.
+//! Nodes without a setting of the router contact no engine, and still share the heartbeats of engines.
 
 use crate::proxy::{PROXY_PORT, chat, message, plain_engine};
 use axum::body::Body;
@@ -80,7 +80,7 @@ impl Sidecar {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn has_no_thread_of_the_router_and_never_connects_to_an_engine() {
+async fn has_no_frontend_or_subscriber_and_never_connects_to_an_engine() {
     let engine = TcpListener::bind("127.0.0.1:0").unwrap();
     engine.set_nonblocking(true).unwrap();
     let engine_addr = engine.local_addr().unwrap().to_string();
@@ -91,7 +91,7 @@ async fn has_no_thread_of_the_router_and_never_connects_to_an_engine() {
 
     let request = LookupPdRouteRequest { tenant_id: "default".into(), model_id: "m".into(), ..Default::default() };
     for (number, node) in cluster.nodes.iter().enumerate() {
-        ctl(&cluster, number, &["engine", "list"]).await.assert_refused(&["only the index service"]);
+        assert!(ctl_ok(&cluster, number, &["engine", "list"]).await.contains(&engine_addr));
         let route = node.client().lookup_pd_route(request.clone()).await.unwrap().into_inner();
         assert_eq!(route.decode_address, engine_addr);
     }
@@ -113,7 +113,7 @@ async fn has_no_thread_of_the_router_and_never_connects_to_an_engine() {
         cluster.wait("the status OK", is_ok).await;
         let threads = node.thread_names();
         assert!(threads.contains("http"), "{threads:?}");
-        for name in ["engines", "subscribe", "journal", "gateway-0"] {
+        for name in ["subscribe", "gateway-0"] {
             assert!(!threads.contains(name), "{threads:?}");
         }
     }

@@ -38,11 +38,15 @@ use tonic::Status;
 /// Maximum wait until the router uses new pools, and the interval at which that is checked.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(30);
 const SWITCH_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum time for which a call of Choose waits for the session affinity of the node's previous process.
+const RESTORE_WAIT: Duration = Duration::from_millis(250);
 
 /// The router of a node, with the parts around it.
 pub(crate) struct RouterService {
     pub(crate) router: Arc<Router>,
     pub(crate) choose: ChooseApi,
+    /// Cancelled once the session affinity is restored. Gateways may call a node before it is ready.
+    pub(crate) has_affinity: CancellationToken,
     pub(crate) admin: Arc<EngineAdmin>,
     pub(crate) history: Arc<History>,
     /// Metrics of the engines to which this node subscribes; `None` if it may contact none.
@@ -57,7 +61,12 @@ pub(crate) struct RouterService {
 
 impl Chooser for RouterService {
     fn choose(&self, request: ChooseRequest, is_dry_run: bool) -> BoxFuture<'_, Result<Choice, Status>> {
-        Box::pin(choose::answer(&self.choose, request, is_dry_run))
+        Box::pin(async move {
+            if !self.has_affinity.is_cancelled() {
+                _ = tokio::time::timeout(RESTORE_WAIT, self.has_affinity.cancelled()).await;
+            }
+            choose::answer(&self.choose, request, is_dry_run).await
+        })
     }
 
     fn report_progress(&self, request: &ReportProgressRequest) {

@@ -24,6 +24,7 @@ use prefixd_server::startup::host::Host;
 use prefixd_sidecar::Replicas;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio_util::sync::CancellationToken;
 
 /// Time that the index of a ready successor needs for the events that engines sent during the handover.
 const EVENT_BACKLOG_TIME: Duration = Duration::from_secs(3);
@@ -56,7 +57,8 @@ async fn start_parts(host: Host<'_>) -> anyhow::Result<Started> {
     let is_successor = restore.predecessor.is_some();
     let affinity = AffinityFile::new(data_dir, Arc::clone(&router));
     tasks.writers.spawn(affinity.clone().keep_saving(node.clone(), lifecycle.writers_stopping.clone()));
-    let restoring = restore_live_state(Arc::clone(&router), affinity, restore);
+    let has_affinity = restore.restored.child_token();
+    let restoring = restore_live_state(Arc::clone(&router), affinity, restore, has_affinity.clone());
     tokio::spawn(lifecycle.closing.clone().run_until_cancelled_owned(restoring));
 
     let history = Arc::new(History::default());
@@ -84,6 +86,7 @@ async fn start_parts(host: Host<'_>) -> anyhow::Result<Started> {
 
     let service = Arc::new(RouterService {
         choose: ChooseApi::new(Arc::clone(&router)),
+        has_affinity,
         router,
         admin,
         history,
@@ -152,11 +155,18 @@ fn index_reader(host: &Host<'_>) -> ReadIndex {
 }
 
 /// Gives the router the state of the node's previous process if that still runs, and otherwise that of the file.
-async fn restore_live_state(router: Arc<Router>, file: AffinityFile, restore: Restore) {
+/// `has_affinity` is cancelled early if the file is read without a quorum.
+async fn restore_live_state(
+    router: Arc<Router>,
+    file: AffinityFile,
+    restore: Restore,
+    has_affinity: CancellationToken,
+) {
     let Restore { caught_up, predecessor, restored } = restore;
     if tokio::time::timeout(MAX_START_DELAY / 2, caught_up.cancelled()).await.is_err() {
         // The proxy doesn't wait for a quorum. The file is read again below, since setting the clock ages its entries.
         file.clone().restore().await;
+        has_affinity.cancel();
         caught_up.cancelled().await;
     }
     match predecessor {

@@ -139,8 +139,8 @@ pub(crate) struct EngineView {
     pub(crate) silence: Silence,
     /// See [`Health::is_overdue`].
     is_overdue: bool,
-    /// See [`Health::keeps_failing`].
-    pub(super) keeps_failing: bool,
+    /// True if it [keeps failing](Health::keeps_failing) requests without a response of its own.
+    pub(super) may_have_gone: bool,
     /// True if only unanswered requests show that it makes no progress.
     pub(super) is_stall_unconfirmed: bool,
     pub(crate) service: Service,
@@ -282,7 +282,7 @@ impl Engine {
         EngineView {
             condition,
             silence: state.health.silence(now),
-            keeps_failing: state.health.keeps_failing(),
+            may_have_gone: state.health.keeps_failing() && !state.health.has_answered_with_error,
             is_stall_unconfirmed: state.health.stall.is_unconfirmed(),
             is_overdue: state.health.is_overdue(now),
             failures: state.outcomes.failures(self.age_us(now)),

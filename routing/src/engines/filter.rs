@@ -320,7 +320,7 @@ impl Filters {
         let is_vouched_for = self.are_ready || replica.reports == Reports::Current;
         // Such an engine has probably gone, so it isn't kept among the better half of the candidates.
         let is_ejected_without_heartbeats = view.condition == Condition::Ejected && !replica.has_heartbeats();
-        if view.keeps_failing && (replica.has_lost_sidecar() || is_ejected_without_heartbeats) {
+        if view.may_have_gone && (replica.has_lost_sidecar() || is_ejected_without_heartbeats) {
             return Confidence::NoProgress;
         }
         match view.condition {

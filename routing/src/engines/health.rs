@@ -217,6 +217,8 @@ pub(crate) struct Health {
     has_lost_request: bool,
     /// Requests that have failed since the last success, if the engine gets no canaries.
     unverified_failures: u32,
+    /// True if the engine itself has answered the latest of them, with an error.
+    pub(crate) has_answered_with_error: bool,
     /// True from an abort without output until canaries have cleared the engine.
     has_aborted: bool,
     /// Canaries that the engine must still pass; 0 unless it is ejected.
@@ -412,6 +414,7 @@ impl Health {
             self.missing_passes = 0;
         }
         self.unverified_failures = 0;
+        self.has_answered_with_error = false;
         self.record_progress(now);
     }
 

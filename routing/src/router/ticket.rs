@@ -303,6 +303,8 @@ impl Ticket {
             self.engine.doubt_rank_numbers();
         }
         if status >= 500 {
+            // A proxy in front of the engine gives the other statuses.
+            self.engine.health().has_answered_with_error = !(NO_RESPONSE..=GATEWAY_TIMEOUT).contains(&status);
             self.engine.record_error(&self.caller);
         }
         if self.is_inference && (is_late || self.is_relayed) {

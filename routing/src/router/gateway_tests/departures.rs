@@ -148,3 +148,18 @@ async fn the_only_engine_with_an_adapter_serves_it_while_its_sidecar_restarts() 
     assert_eq!(&*site.route(&json!({"model": "sql", "prompt": "hi"})).await.replica.id, "b");
     assert_eq!(site.router.engines_of_model("t", None, "sql").len(), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn errors_leave_half_of_the_engines_without_sidecars_unless_they_give_no_response() {
+    for (status, expected) in [(500, 2), (NO_RESPONSE, 1)] {
+        let mut site = Site::with_engines(&["a", "b", "c", "d"]);
+        for replica in ["a", "b", "c", "d"] {
+            site.leave(replica);
+        }
+        sleep(40 * SECOND).await;
+        for replica in ["b", "c", "d"] {
+            site.respond(replica, &[status; 3]).await;
+        }
+        assert_eq!(site.chosen().await.split(' ').count(), expected, "{status}");
+    }
+}

@@ -31,6 +31,7 @@ jobs:
           - cluster
           - dashboard
           - drift
+          - renderer
           - vllm
           - gateway
           - offloading

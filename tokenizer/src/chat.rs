@@ -15,6 +15,8 @@ pub struct Chat<'a> {
     pub continue_final_message: bool,
     /// More variables for the template, which engines call `chat_template_kwargs`.
     pub template_arguments: Option<&'a Map<String, Value>>,
+    /// Whether all system messages are joined at the beginning if the template refuses later ones, as in the Messages API.
+    pub may_join_system_messages: bool,
 }
 
 impl<'a> Chat<'a> {
@@ -26,6 +28,7 @@ impl<'a> Chat<'a> {
             add_generation_prompt: true,
             continue_final_message: false,
             template_arguments: None,
+            may_join_system_messages: false,
         }
     }
 }

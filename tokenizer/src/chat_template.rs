@@ -1,5 +1,6 @@
-//! Compiles a model's chat template, and renders chats with it as Hugging Face's `transformers` does.
+//! Compiles a model's chat template, and renders chats with it as vLLM does through Hugging Face's `transformers`.
 
+use crate::content_loop::has_content_loop;
 use crate::jinja::{self, Clock};
 use crate::messages::{self, Message, TemplateSupport};
 use crate::model_files::SpecialToken;
@@ -12,8 +13,6 @@ use serde_json::json;
 const MAX_STEPS: u64 = 2_000_000;
 /// Bytes that a template is expected to add to a message.
 const MARKUP_BYTES: usize = 128;
-/// Text of the messages that test which forms of content a template supports.
-const PROBE_TEXT: &str = "a text";
 /// Name of the template in its environment and in error messages.
 const NAME: &str = "chat template";
 /// Text that marks the end of the message that the model continues. A template may remove the space.
@@ -24,6 +23,8 @@ const END_MARK: &str = "<end of the last message> ";
 pub(super) struct ChatTemplate {
     environment: Environment<'static>,
     supports: TemplateSupport,
+    /// True if it may read the field `thinking` of a message.
+    mentions_thinking: bool,
 }
 
 impl ChatTemplate {
@@ -35,33 +36,42 @@ impl ChatTemplate {
         for token in special_tokens {
             environment.add_global(token.name.clone(), token.text.clone());
         }
-        environment.add_template_owned(NAME, jinja::to_minijinja(source))?;
-        let developer_role = source.contains("\"developer\"") || source.contains("'developer'");
-        // Both forms of content are enabled at first, so that the probes reach the template unchanged.
-        let mut template = Self {
-            environment,
-            supports: TemplateSupport { string_content: true, list_content: true, developer_role },
+        let converted = jinja::to_minijinja(source);
+        let supports = TemplateSupport {
+            list_content: has_content_loop(&converted)?,
+            developer_role: source.contains("\"developer\"") || source.contains("'developer'"),
+            later_system: accepts_later_system_message(source),
+            thinking: source.contains("<|channel|>"),
         };
-        template.supports = TemplateSupport {
-            string_content: template.renders_probe(&json!(PROBE_TEXT)),
-            list_content: template.renders_probe(&json!([{ "type": "text", "text": PROBE_TEXT }])),
-            developer_role,
-        };
-        Ok(template)
+        environment.add_template_owned(NAME, converted)?;
+        let mentions_thinking = [".thinking", "'thinking'", "\"thinking\""].iter().any(|text| source.contains(text));
+        Ok(Self { environment, supports, mentions_thinking })
     }
 
-    /// Returns true if the template outputs the [`PROBE_TEXT`] in `content`, rather than failing or printing a raw
-    /// list.
-    fn renders_probe(&self, content: &serde_json::Value) -> bool {
-        let messages = json!([{ "role": "user", "content": content }]);
-        let chat = Chat::of_messages(&messages);
-        let is_list = |rendered: &str| ["'type'", "\"type\""].iter().any(|key| rendered.contains(key));
-        self.render(&chat).is_ok_and(|rendered| rendered.contains(PROBE_TEXT) && !is_list(&rendered))
+    /// Makes two templates of a model agree on later system messages, as vLLM does.
+    pub(super) fn align_with(&mut self, other: &mut Self) {
+        self.supports.later_system &= other.supports.later_system;
+        other.supports.later_system = self.supports.later_system;
     }
 
     /// Renders a chat.
     pub(super) fn render(&self, chat: &Chat<'_>) -> Result<String, RenderError> {
-        let messages = messages::prepare(chat.messages, self.supports)?;
+        self.render_for(chat, self.supports)
+    }
+
+    /// True if a chat that was rendered as this text has another text with a version of `transformers` that copies the
+    /// reasoning of each message to `thinking`.
+    pub(super) fn is_ambiguous(&self, chat: &Chat<'_>, text: &str) -> bool {
+        let has_reasoning = |message: &serde_json::Value| message.get("reasoning").is_some();
+        let may_differ = self.mentions_thinking && chat.messages.as_array().into_iter().flatten().any(has_reasoning);
+        may_differ
+            && !self
+                .render_for(chat, TemplateSupport { thinking: true, ..self.supports })
+                .is_ok_and(|other| other == text)
+    }
+
+    fn render_for(&self, chat: &Chat<'_>, supports: TemplateSupport) -> Result<String, RenderError> {
+        let messages = messages::prepare(chat, supports)?;
         if chat.continue_final_message {
             self.render_unfinished(chat, messages)
         } else {
@@ -99,4 +109,14 @@ impl ChatTemplate {
         self.environment.get_template(NAME)?.render_captured_to(variables, &mut text)?;
         String::from_utf8(text).map_err(|error| RenderError::NotUtf8(error.utf8_error()))
     }
+}
+
+/// Returns true if a template renders a system message after a question. Like vLLM, this test runs without the additions
+/// of `transformers`, so it also fails if a template needs its clock, its special tokens or the tag `generation`.
+fn accepts_later_system_message(source: &str) -> bool {
+    let mut environment = jinja::environment();
+    environment.set_fuel(Some(MAX_STEPS));
+    let messages = ["system", "user", "system", "user"].map(|role| json!({"role": role, "content": "t"}));
+    let variables = json!({"messages": messages, "add_generation_prompt": false});
+    environment.render_str(source, Value::from(Serde(&variables))).is_ok()
 }

@@ -9,6 +9,7 @@
 
 mod chat;
 mod chat_template;
+mod content_loop;
 mod error;
 mod jinja;
 mod local_model;
@@ -26,6 +27,7 @@ pub use chat::Chat;
 pub use error::{LoadError, RenderError};
 pub use local_model::LocalModel;
 pub use local_models::LocalModels;
+pub use messages::{BILLING_HEADER, without_billing_header};
 pub use prompt_template::{RenderedPrompt, check_prompt_template, render_prompt};
 pub use service::{TokenLimits, TokenizeError, Tokenizers};
 pub use tokenizer_file::MemoryNeeds;

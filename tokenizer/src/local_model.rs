@@ -41,8 +41,11 @@ impl LocalModel {
         let has_independent_pieces =
             tokenizer.get_added_vocabulary().get_added_tokens_decoder().all(|(_, token)| !token.single_word);
         let files = ModelFiles::read(folder)?;
-        let template = compile_template(folder, &files, DEFAULT_TEMPLATE, clock)?;
-        let template_with_tools = compile_template(folder, &files, TOOL_USE_TEMPLATE, clock)?;
+        let mut template = compile_template(folder, &files, DEFAULT_TEMPLATE, clock)?;
+        let mut template_with_tools = compile_template(folder, &files, TOOL_USE_TEMPLATE, clock)?;
+        if let (Some(template), Some(with_tools)) = (&mut template, &mut template_with_tools) {
+            template.align_with(with_tools);
+        }
         Ok(Self { tokenizer, has_independent_pieces, template, template_with_tools })
     }
 
@@ -60,10 +63,17 @@ impl LocalModel {
     /// # Errors
     /// The model has no template, or it can't render the chat.
     pub fn render(&self, chat: &Chat<'_>) -> Result<String, RenderError> {
-        let with_tools = self.template_with_tools.as_ref().filter(|_| chat.tools.is_some());
-        let template = with_tools.or(self.template.as_ref()).ok_or(RenderError::NoTemplate)?;
-        let text = template.render(chat)?;
+        let text = self.template_for(chat).ok_or(RenderError::NoTemplate)?.render(chat)?;
         if text.len() <= MAX_TEXT_BYTES { Ok(text) } else { Err(RenderError::TooLong(MAX_TEXT_BYTES)) }
+    }
+
+    /// True if the text that [`Self::render`] gave for a chat depends on the engine's version of `transformers`.
+    pub fn is_ambiguous(&self, chat: &Chat<'_>, text: &str) -> bool {
+        self.template_for(chat).is_some_and(|template| template.is_ambiguous(chat, text))
+    }
+
+    fn template_for(&self, chat: &Chat<'_>) -> Option<&ChatTemplate> {
+        self.template_with_tools.as_ref().filter(|_| chat.tools.is_some()).or(self.template.as_ref())
     }
 
     /// Returns the token ids of a text, without adding any special tokens.

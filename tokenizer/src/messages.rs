@@ -1,11 +1,15 @@
-//! Converts OpenAI messages to the form that engines pass to chat templates. Content becomes a string or a list,
+//! Converts OpenAI messages to the form that vLLM 0.36 passes to chat templates. Content becomes a string or a list,
 //! depending on the template. Tool call arguments become objects. The role `developer` becomes `system` unless the
 //! template supports it.
 
+use crate::Chat;
 use crate::error::{MessageError, RenderError};
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::borrow::Cow;
+
+/// Beginning of a line of a system prompt that some agents change in every request. vLLM removes the line.
+pub const BILLING_HEADER: &str = "x-anthropic-billing-header";
 
 /// Message of a chat.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -16,15 +20,15 @@ pub(super) struct Message<'a> {
     tool_calls: Option<Vec<Value>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     tool_call_id: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    name: Option<&'a str>,
-    /// The model's reasoning before its answer. Templates read it under three names.
+    /// The model's reasoning before its answer. Templates read it under several names.
     #[serde(skip_serializing_if = "Option::is_none")]
     reasoning: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     reasoning_content: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     thinking: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<&'a str>,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -43,20 +47,25 @@ struct Part<'a> {
 /// The forms of messages that a template can render.
 #[derive(Copy, Clone, Debug)]
 pub(super) struct TemplateSupport {
-    /// Content that is a string.
-    pub(super) string_content: bool,
-    /// Content that is a list of parts.
+    /// Each content is a list of parts, and otherwise a string.
     pub(super) list_content: bool,
     /// The role `developer`.
     pub(super) developer_role: bool,
+    /// A system message after other messages.
+    pub(super) later_system: bool,
+    /// Reasoning under the name `thinking`. vLLM never sets it, but renders gpt-oss with code that has the same effect.
+    pub(super) thinking: bool,
 }
 
 /// Converts the messages of a request to a form that the template supports.
-pub(super) fn prepare(messages: &Value, supports: TemplateSupport) -> Result<Vec<Message<'_>>, RenderError> {
-    let list = messages.as_array().ok_or(RenderError::NotAList)?;
+pub(super) fn prepare<'a>(chat: &Chat<'a>, supports: TemplateSupport) -> Result<Vec<Message<'a>>, RenderError> {
+    let list = chat.messages.as_array().ok_or(RenderError::NotAList)?;
     let mut prepared = Vec::new();
     for (index, message) in list.iter().enumerate() {
         prepared.push(Message::new(message, supports).map_err(|source| RenderError::Message { index, source })?);
+    }
+    if chat.may_join_system_messages && !supports.later_system {
+        prepared = join_system_messages(prepared, "", supports.list_content);
     }
     Ok(if supports.developer_role { prepared } else { replace_developer_role(prepared) })
 }
@@ -68,24 +77,30 @@ fn replace_developer_role(mut messages: Vec<Message<'_>>) -> Vec<Message<'_>> {
         message.role = "system";
         has_replaced = true;
     }
-    if has_replaced { join_system_messages(messages) } else { messages }
+    if has_replaced { join_system_messages(messages, "\n\n", false) } else { messages }
 }
 
 impl<'a> Message<'a> {
     fn new(message: &'a Value, supports: TemplateSupport) -> Result<Self, MessageError> {
         let string_field = |key: &str| message.get(key).and_then(Value::as_str);
         let role = string_field("role").ok_or(MessageError::InvalidRole)?;
-        let content = prepare_content(&message["content"], role, supports)?;
-        let reasoning = ["reasoning_content", "thinking", "reasoning"].into_iter().find_map(string_field);
+        let is_assistant = role == "assistant";
+        let mut texts = content_texts(&message["content"])?;
+        if is_assistant && (texts.is_empty() || message["content"] == "") {
+            texts = string_field("refusal").filter(|text| !text.is_empty()).map_or(texts, |refusal| vec![refusal]);
+        } else if role == "system" {
+            texts = texts.into_iter().filter_map(without_billing_header).collect();
+        }
+        let reasoning = ["reasoning", "reasoning_content"].into_iter().find_map(string_field).filter(|_| is_assistant);
         Ok(Self {
             role,
-            content,
-            tool_calls: tool_calls(message),
-            tool_call_id: string_field("tool_call_id"),
-            name: string_field("name"),
+            content: Content::new(texts, role, supports),
+            tool_calls: tool_calls(message).filter(|_| is_assistant),
+            tool_call_id: string_field("tool_call_id").filter(|_| role == "tool"),
             reasoning,
             reasoning_content: reasoning,
-            thinking: reasoning,
+            thinking: reasoning.or(string_field("thinking")).filter(|_| supports.thinking),
+            name: string_field("name"),
         })
     }
 
@@ -113,7 +128,17 @@ impl Default for Content<'_> {
     }
 }
 
-impl Content<'_> {
+impl<'a> Content<'a> {
+    /// Creates the form that the template gets. The result of a tool is always a string.
+    fn new(mut texts: Vec<&'a str>, role: &str, supports: TemplateSupport) -> Self {
+        if !supports.list_content {
+            texts.retain(|text| !text.is_empty());
+        } else if role != "tool" {
+            return Self::Parts(texts.into_iter().map(Part::new).collect());
+        }
+        Self::Text(join_lines(texts))
+    }
+
     fn joined_text(&self) -> String {
         match self {
             Self::Text(text) => text.to_string(),
@@ -123,20 +148,17 @@ impl Content<'_> {
 }
 
 impl<'a> Part<'a> {
-    fn new(text: &'a str) -> Self {
+    fn new(text: impl Into<Cow<'a, str>>) -> Self {
         Self { r#type: "text", text: text.into() }
     }
 }
 
-/// Converts content. It keeps its form if the template supports that, but the result of a tool is always a string.
-fn prepare_content<'a>(content: &'a Value, role: &str, supports: TemplateSupport) -> Result<Content<'a>, MessageError> {
-    let prefers_list = content.is_array() || !supports.string_content;
-    let texts = content_texts(content)?;
-    if prefers_list && supports.list_content && role != "tool" {
-        Ok(Content::Parts(texts.into_iter().map(Part::new).collect()))
-    } else {
-        Ok(Content::Text(join_lines(texts)))
+/// Returns a text of a system message without its [`BILLING_HEADER`]; `None` if it has nothing else.
+pub fn without_billing_header(text: &str) -> Option<&str> {
+    if !text.starts_with(BILLING_HEADER) {
+        return Some(text);
     }
+    Some(text.split_once('\n')?.1).filter(|rest| !rest.is_empty())
 }
 
 /// Returns the texts in the `content` of a message, which is null, a string or a list of parts.
@@ -192,8 +214,13 @@ fn parse_arguments(arguments: Value) -> Value {
 pub(super) fn prepare_tools(tools: &Value) -> Value {
     let prepare_tool = |tool: &Value| {
         let mut tool = select_fields(tool, &["type", "function"], &["defer_loading"]);
-        if let Some(function) = tool.get_mut("function") {
+        let is_deferred = tool["defer_loading"].clone();
+        if let Some(function) = tool.get_mut("function").filter(|function| function.is_object()) {
+            if function["defer_loading"].is_null() {
+                function["defer_loading"] = is_deferred;
+            }
             *function = select_fields(function, &["name", "description", "parameters"], &["strict", "defer_loading"]);
+            tool["type"] = "function".into();
         }
         tool
     };
@@ -213,13 +240,15 @@ fn select_fields(object: &Value, always: &[&str], optional: &[&str]) -> Value {
 }
 
 /// Joins all system messages into one at the beginning.
-fn join_system_messages(messages: Vec<Message<'_>>) -> Vec<Message<'_>> {
+fn join_system_messages<'a>(messages: Vec<Message<'a>>, separator: &str, is_list: bool) -> Vec<Message<'a>> {
     if messages.iter().skip(1).all(|message| message.role != "system") {
         return messages;
     }
     let (system, others): (Vec<_>, Vec<_>) = messages.into_iter().partition(|message| message.role == "system");
     let texts: Vec<_> =
         system.iter().map(|message| message.content.joined_text()).filter(|text| !text.is_empty()).collect();
-    let joined = Message { role: "system", content: Content::Text(texts.join("\n\n").into()), ..Message::default() };
+    let text = texts.join(separator);
+    let content = if is_list { Content::Parts(vec![Part::new(text)]) } else { Content::Text(text.into()) };
+    let joined = Message { role: "system", content, ..Message::default() };
     std::iter::once(joined).chain(others).collect()
 }

@@ -20,6 +20,7 @@ fn chat(conversation: &Value) -> Chat<'_> {
         add_generation_prompt: flag("add_generation_prompt").unwrap_or(true),
         continue_final_message: flag("continue_final_message").unwrap_or(false),
         template_arguments: conversation.get("kwargs").and_then(Value::as_object),
+        may_join_system_messages: false,
     }
 }
 
@@ -139,14 +140,11 @@ fn skips_the_other_folders_of_a_model_store() {
 
 /// Messages that a template gets for those of a request.
 fn prepared(template: &str, messages: &Value) -> Result<String, RenderError> {
-    let chat = Chat {
-        messages,
-        tools: None,
-        add_generation_prompt: true,
-        continue_final_message: false,
-        template_arguments: None,
-    };
-    crate::chat_template::ChatTemplate::new(template, &[], CLOCK).unwrap().render(&chat)
+    render(template, &Chat::of_messages(messages))
+}
+
+fn render(template: &str, chat: &Chat<'_>) -> Result<String, RenderError> {
+    crate::chat_template::ChatTemplate::new(template, &[], CLOCK).unwrap().render(chat)
 }
 
 #[test]
@@ -162,7 +160,7 @@ fn messages_are_prepared_as_engines_do_it() {
     ]);
     let joined = r#"[{"role": "system", "content": "c\n\nd"}, {"role": "user", "content": "a\nb"}, {"role": "assistant", "content": "", "#;
     let calls = r#""tool_calls": [{"id": "1", "type": "function", "function": {"name": "f", "arguments": {"z": 1.0, "a": [null]}}}, {"id": "2", "type": "function", "function": {"arguments": {}, "name": "g"}}], "#;
-    let reasoning = r#""reasoning": "r", "reasoning_content": "r", "thinking": "r"}]"#;
+    let reasoning = r#""reasoning": "r", "reasoning_content": "r"}]"#;
     assert_eq!(prepared("{{ messages | tojson }}", &messages).unwrap(), format!("{joined}{calls}{reasoning}"));
     let each = "{% for m in messages %}{{ m.role }} {% endfor %}{# 'developer' #}";
     assert_eq!(prepared(each, &messages).unwrap(), "user assistant developer system ");
@@ -172,6 +170,52 @@ fn messages_are_prepared_as_engines_do_it() {
     assert_eq!(tools, format!(r#"[{{"type":"function","function":{fields}}}]"#));
     let parts = "{% for m in messages %}{% for part in m.content %}<{{ part.text }}>{% endfor %}{% endfor %}";
     assert_eq!(prepared(parts, &json!([{ "role": "user", "content": "a" }])).unwrap(), "<a>");
+}
+
+#[test]
+fn all_contents_have_the_one_form_that_the_template_gets() {
+    let messages = json!([
+        { "role": "system", "content": "x-anthropic-billing-header: 1\ns" },
+        { "role": "user", "content": ["a", "", "b"], "reasoning": "r" },
+        { "role": "assistant", "content": null, "refusal": "no" },
+        { "role": "tool", "content": ["c", "d"] },
+    ]);
+    let template = |parts: &str| {
+        let list = format!("{{% for part in {parts} %}}<{{{{ part.text }}}}>{{% endfor %}}");
+        let content = format!("{{% if m.content is string %}}{{{{ m.content }}}}{{% else %}}{list}{{% endif %}}");
+        format!("{{% for m in messages %}}{{{{ m.reasoning }}}}{content};{{% endfor %}}")
+    };
+    assert_eq!(prepared(&template("m.content"), &messages).unwrap(), "<s>;<a><><b>;<no>;c\nd;");
+    assert_eq!(prepared(&template("m.get('content')"), &messages).unwrap(), "s;a\nb;no;c\nd;");
+}
+
+#[test]
+fn later_system_messages_are_joined_only_if_the_template_refuses_them() {
+    let messages = json!(["system", "user", "system"].map(|role| json!({"role": role, "content": &role[..1]})));
+    let chat = Chat { may_join_system_messages: true, ..Chat::of_messages(&messages) };
+    let template = |check: &str| format!("{{% for m in messages %}}{check}{{{{ m.content }}}};{{% endfor %}}");
+    let refusal = "{% if m.role == 'system' and not loop.first %}{{ raise_exception('too late') }}{% endif %}";
+    assert_eq!(render(&template(""), &chat).unwrap(), "s;u;s;");
+    assert_eq!(render(&template(refusal), &chat).unwrap(), "ss;u;");
+    assert!(prepared(&template(refusal), &messages).is_err());
+}
+
+#[test]
+fn a_function_is_deferred_with_its_tool() {
+    let (messages, tools) = (json!([]), json!([{"function": {"name": "f"}, "defer_loading": true}]));
+    let chat = Chat { tools: Some(&tools), ..Chat::of_messages(&messages) };
+    assert_eq!(render("{{ tools[0].type }} {{ tools[0].function.defer_loading }}", &chat).unwrap(), "function True");
+}
+
+#[test]
+fn reasoning_is_ambiguous_if_a_template_knows_it_only_as_thinking() {
+    let messages = json!([{"role": "assistant", "content": "a", "reasoning": "r"}]);
+    let chat = Chat::of_messages(&messages);
+    for (field, text, expected) in [("thinking", "", true), ("reasoning_content or messages[0].thinking", "r", false)] {
+        let source = format!("{{{{ messages[0].{field} }}}}");
+        let template = crate::chat_template::ChatTemplate::new(&source, &[], CLOCK).unwrap();
+        assert_eq!((&*template.render(&chat).unwrap(), template.is_ambiguous(&chat, text)), (text, expected));
+    }
 }
 
 #[test]

@@ -115,6 +115,7 @@ impl Picker {
             adapter: "".into(),
             conversation: prompt.conversation as u64 + 1,
             system_prompt_tokens: 0,
+            prompts: 1,
             answers: 1,
             max_answer_tokens: 0,
             claim,

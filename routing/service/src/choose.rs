@@ -8,14 +8,21 @@ use prefixd_routing::api::choose::{Answer, ChooseApi};
 use prefixd_routing::router::Router;
 use prefixd_server::extension::{Choice, ChoiceLookup};
 use prefixd_server::recent_lookups::RecentPrompt;
+use tokio::time::Instant;
 use tonic::Status;
 
 /// Answers Choose.
 ///
 /// # Errors
 /// The node is starting, and knows no engine for the request yet.
-pub(crate) async fn answer(api: &ChooseApi, request: ChooseRequest, is_dry_run: bool) -> Result<Choice, Status> {
-    let Answer { response, reason, model, has_prompt, is_repeat, lookup } = api.choose(&request, is_dry_run).await;
+pub(crate) async fn answer(
+    api: &ChooseApi,
+    request: ChooseRequest,
+    is_dry_run: bool,
+    deadline: Instant,
+) -> Result<Choice, Status> {
+    let Answer { response, reason, model, has_prompt, is_repeat, lookup } =
+        api.choose(&request, is_dry_run, deadline).await;
     if reason == Reason::Starting {
         return Err(Status::unavailable(
             "this node is starting, and knows no engine for the request; try another node",

@@ -60,12 +60,17 @@ pub(crate) struct RouterService {
 }
 
 impl Chooser for RouterService {
-    fn choose(&self, request: ChooseRequest, is_dry_run: bool) -> BoxFuture<'_, Result<Choice, Status>> {
+    fn choose(
+        &self,
+        request: ChooseRequest,
+        is_dry_run: bool,
+        deadline: tokio::time::Instant,
+    ) -> BoxFuture<'_, Result<Choice, Status>> {
         Box::pin(async move {
             if !self.has_affinity.is_cancelled() {
                 _ = tokio::time::timeout(RESTORE_WAIT, self.has_affinity.cancelled()).await;
             }
-            choose::answer(&self.choose, request, is_dry_run).await
+            choose::answer(&self.choose, request, is_dry_run, deadline).await
         })
     }
 

@@ -20,6 +20,7 @@ use prefixd_proto::gateway::{ChooseRequest, ChooseResponse, Engine, Progress, Re
 use std::num::NonZeroU64;
 use std::sync::{Arc, Once, Weak};
 use std::time::Duration;
+use tokio::time::Instant;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Time without a report after which a request is considered ended. Gateways report every 5 s.
@@ -64,8 +65,8 @@ impl ChooseApi {
         Self { router, requests: Arc::default(), first_call: Once::new() }
     }
 
-    /// Chooses the engine for a request. A dry run is neither counted nor remembered.
-    pub async fn choose(&self, request: &ChooseRequest, is_dry_run: bool) -> Answer {
+    /// Chooses the engine for a request, whose caller waits until `deadline`. A dry run is neither counted nor remembered.
+    pub async fn choose(&self, request: &ChooseRequest, is_dry_run: bool, deadline: Instant) -> Answer {
         self.first_call.call_once(|| {
             self.router.live().begin_choose();
             tokio::spawn(end_silent_requests(Arc::downgrade(&self.requests)));
@@ -74,6 +75,7 @@ impl ChooseApi {
         let pool = Some(request.pool.as_str()).filter(|name| !name.is_empty());
         let call = ChooseCall {
             gateway_id: NonZeroU64::new(request.request_id).filter(|_| !is_dry_run),
+            deadline: Some(deadline),
             model: &request.model,
             token_ids: &request.token_ids,
             cache_salt: &request.cache_salt,
@@ -153,14 +155,16 @@ impl ChooseApi {
             }
         }
         let mut body = self.router.new_body(ClientId::of_tenant(&request.tenant_id));
-        match request.body.trim_ascii_end().strip_suffix(b"}") {
+        // Engines accept a byte order mark.
+        let json = request.body.slice_ref(request.body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&request.body));
+        match json.trim_ascii_end().strip_suffix(b"}") {
             Some(fields) if !replacements.is_empty() => {
                 let comma = if fields.trim_ascii() == b"{" { "" } else { "," };
-                body.push(request.body.slice(..fields.len()));
+                body.push(json.slice(..fields.len()));
                 body.push(Bytes::from(format!("{comma}{}}}", replacements.join(","))));
             }
-            _ if request.body.is_empty() => {}
-            _ => _ = body.push(request.body.clone()),
+            _ if json.is_empty() => {}
+            _ => _ = body.push(json.clone()),
         }
         body
     }

@@ -20,6 +20,7 @@ use crate::MemoryLimits;
 use crate::engines::pool::Replica;
 use crate::metrics::RouterMetrics;
 use crate::outbox::Outbox;
+use crate::recent::FixedRecent;
 use crate::request::prompt::{Content, Digest, Prompt, Role, Sequence};
 use crate::tokenize::tokens::Tokens;
 use crate::tokenize::{PromptTokenizer, Target};
@@ -27,6 +28,7 @@ use blocks::BlockScheme;
 use placements::Placements;
 use prefixd_routing_protocols::live::{self, Sighting, update::Kind};
 use recent_prompts::{RecentPrompts, Sent};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -46,6 +48,15 @@ const SHORT_PROMPT_TOKENS: u32 = 4_096;
 /// Time by which a new question precedes its tokenization. An engine's API server handles one call at a time, so the
 /// request must arrive first.
 const HEAD_START: Duration = Duration::from_millis(20);
+
+/// Time before a caller's deadline that is kept for the choice and the answer, unless that is more than half of its time.
+const ANSWER_TIME: Duration = Duration::from_millis(250);
+/// Size of a body from which the other nodes are told of its tokenization. A gateway repeats a slow call on them.
+const SHARED_WORK_BYTES: usize = 16 << 10;
+/// How often a repeated call looks for the tokens of the first one.
+const SHARED_WORK_INTERVAL: Duration = Duration::from_millis(10);
+/// Number of such tokenizations that are remembered.
+const MAX_SHARED_WORK: usize = 1_024;
 
 /// Hash of a [`BlockScheme`], and the digest of a prefix.
 type Key = (u64, Digest);
@@ -137,6 +148,16 @@ pub(crate) enum Need {
     TokenIds,
 }
 
+/// What the caller of a request asks of its identification.
+#[derive(Copy, Clone)]
+pub(crate) struct Demand {
+    pub(crate) need: Need,
+    /// When the caller gives up.
+    pub(crate) deadline: Option<Instant>,
+    /// The id that all calls of a gateway for one request have.
+    pub(crate) gateway_id: Option<NonZeroU64>,
+}
+
 /// How much of a prompt the index is expected to show on the replica that receives it.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Coverage {
@@ -153,6 +174,8 @@ pub(crate) struct Identifier {
     turns: Arc<Turns>,
     placements: Placements,
     recent: RecentPrompts,
+    /// The gateways' ids of the requests that other nodes have begun to tokenize.
+    tokenized_elsewhere: FixedRecent<u64, (), MAX_SHARED_WORK>,
     outbox: Outbox,
     metrics: Arc<RouterMetrics>,
 }
@@ -170,6 +193,7 @@ impl Identifier {
             turns,
             placements: Placements::new(memory.placement_bytes()),
             recent: RecentPrompts::default(),
+            tokenized_elsewhere: FixedRecent::default(),
             outbox,
             metrics,
         }
@@ -182,10 +206,11 @@ impl Identifier {
         target: impl FnOnce() -> Target,
         scheme: &BlockScheme,
         prompt: &Arc<Prompt>,
-        need: Need,
+        demand: Demand,
         now_us: u64,
         is_missing: impl Fn(&PromptBlocks) -> bool,
     ) -> Identified {
+        let Demand { need, deadline, gateway_id } = demand;
         let scope = scheme.scope;
         let turns = Arc::clone(&self.turns);
         let given = |sequence: &Sequence| match &sequence.content {
@@ -213,6 +238,16 @@ impl Identifier {
             return Identified { sequences, ..Identified::default() };
         }
 
+        let time_left = deadline.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()));
+        let wait = if need == Need::TokenIds { Duration::MAX } else { self.tokenizer.max_wait(prompt.body.len()) };
+        let wait = wait.min(time_left - ANSWER_TIME.min(time_left / 2));
+        let shared_id = gateway_id.map(NonZeroU64::get).filter(|_| prompt.body.len() >= SHARED_WORK_BYTES);
+        if shared_id.is_some_and(|id| self.is_tokenized_elsewhere(id)) {
+            let shared = if is_enough { Duration::ZERO } else { wait };
+            let found = tokio::time::timeout(shared, self.await_turn(scheme, prompt, now_us)).await;
+            return Identified { sequences: found.unwrap_or(sequences), ..Identified::default() };
+        }
+
         let target = target();
         // SGLang omits the tools that `tool_choice` excludes, so the previous turn may have another beginning.
         let has_turn_options = prompt.conversation().is_some_and(|chat| !chat.turn_options.is_empty());
@@ -221,7 +256,9 @@ impl Identifier {
         if is_enough && !is_local && !is_refresh_due && !sequences.iter().any(is_missing) {
             return Identified { sequences, ..Identified::default() };
         }
-        let wait = if need == Need::TokenIds { Duration::MAX } else { self.tokenizer.max_wait(prompt.body.len()) };
+        if let Some(id) = shared_id {
+            self.outbox.publish("", || Kind::Tokenizing(id));
+        }
         let scheme = scheme.clone();
         let prompt = Arc::clone(prompt);
         let is_in_background = (is_enough || need == Need::Later) && !is_local;
@@ -244,6 +281,27 @@ impl Identifier {
             Err(_) => Some(work),
         };
         Identified { sequences, tokens: None, tokenized: None, rest }
+    }
+
+    /// Waits until another node has shared all blocks of a prompt.
+    async fn await_turn(&self, scheme: &BlockScheme, prompt: &Prompt, now_us: u64) -> Vec<PromptBlocks> {
+        loop {
+            let recognize = |sequence| self.recognize(scheme, prompt, sequence, now_us).known;
+            let sequences: Vec<_> = prompt.sequences.iter().map(recognize).collect();
+            if sequences.iter().all(|known| known.is_complete) {
+                return sequences;
+            }
+            tokio::time::sleep(SHARED_WORK_INTERVAL).await;
+        }
+    }
+
+    /// Records that another node has begun to tokenize the prompt of a gateway's request.
+    pub(crate) fn hear_tokenizing(&self, gateway_id: u64) {
+        self.tokenized_elsewhere.insert(gateway_id, ());
+    }
+
+    pub(crate) fn is_tokenized_elsewhere(&self, gateway_id: u64) -> bool {
+        self.tokenized_elsewhere.get(&gateway_id).is_some()
     }
 
     /// Describes a sequence without tokenizing it.

@@ -164,6 +164,7 @@ impl LiveState {
             Kind::Journal(entries) => self.journal.hear(entries),
             Kind::Waiting(json) => self.journal.hear_waiting(&json)?,
             Kind::Comparison(json) => self.journal.comparisons().hear(&json)?,
+            Kind::Tokenizing(gateway_id) => self.identifier.hear_tokenizing(gateway_id),
             Kind::Turn(turn) => self.identifier.hear_turn(&turn)?,
             Kind::Router(_) | Kind::Synced(_) | Kind::Choice(_) | Kind::Heartbeat(_) => return None,
         }

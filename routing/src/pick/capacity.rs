@@ -57,7 +57,7 @@ impl Footprint {
     pub(super) fn of(request: &Request) -> Self {
         Self {
             answers: request.answers.clamp(1, MAX_ANSWERS),
-            prompt_tokens: request.tokens.max(request.claim.tokens).min(MAX_UNPROVEN_TOKENS),
+            prompt_tokens: (request.tokens.max(request.claim.tokens) / request.prompts.max(1)).min(MAX_UNPROVEN_TOKENS),
             max_answer_tokens: request.max_answer_tokens,
             adapter: (!request.adapter.is_empty()).then(|| xxh3_64(request.adapter.as_bytes())),
         }

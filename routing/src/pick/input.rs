@@ -185,9 +185,11 @@ pub enum PrefixKind {
 pub struct Request {
     /// Identifies the request on all nodes.
     pub id: RequestId,
-    /// Tokens of the prompt, at least 1.
+    /// Tokens of all prompts, at least 1.
     pub tokens: u32,
-    /// Number of answers that the request asks for, as with `n`; 0 counts as 1.
+    /// Number of its prompts, which is above 1 for a batch; 0 counts as 1.
+    pub prompts: u32,
+    /// Number of answers that the request asks for, to all prompts together; 0 counts as 1.
     pub answers: u32,
     /// The client's limit for the tokens of an answer; 0 if it has none.
     pub max_answer_tokens: u32,

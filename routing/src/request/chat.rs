@@ -2,10 +2,8 @@
 
 use crate::request::fields::{Fields, Invalid, object, take};
 use crate::request::prompt::Conversation;
+use prefixd_tokenizer::without_billing_header;
 use serde_json::Value;
-
-/// Beginning of a system text that some agents change in every request. vLLM leaves it out of the prompt.
-pub(super) const BILLING_HEADER: &str = "x-anthropic-billing-header";
 
 /// Parses a request with these messages and tools.
 pub(super) fn parse(fields: &mut Fields<'_>, messages: Vec<Value>, tools: Vec<Value>) -> Result<Conversation, Invalid> {
@@ -15,6 +13,7 @@ pub(super) fn parse(fields: &mut Fields<'_>, messages: Vec<Value>, tools: Vec<Va
         fields.get("add_generation_prompt")?.unwrap_or(!conversation.continue_final_message);
     conversation.set_reasoning_effort(fields.get::<String>("reasoning_effort")?.as_deref());
     conversation.template_arguments.extend(fields.value("documents")?.map(|list| ("documents".to_owned(), list)));
+    conversation.remove_unset_arguments();
     conversation.turn_options.extend(fields.named_values(&["response_format"])?);
     conversation.other_options.extend(fields.named_values(&["input_ids", "session_params", "task", "thinking"])?);
     Ok(conversation)
@@ -71,7 +70,9 @@ fn normalize(message: &mut Value) -> Result<(), Invalid> {
     if let Some(content) = message.get_mut("content")
         && let Value::Array(parts) = content
     {
-        parts.retain(|part| !(is_system && part["text"].as_str().is_some_and(|text| text.starts_with(BILLING_HEADER))));
+        if is_system {
+            parts.retain_mut(remove_billing_header);
+        }
         for part in parts.iter_mut() {
             take(part, "cache_control");
         }
@@ -82,4 +83,14 @@ fn normalize(message: &mut Value) -> Result<(), Invalid> {
         }
     }
     Ok(())
+}
+
+/// Removes the billing header from a part of a system message. Returns false if the part has nothing else.
+fn remove_billing_header(part: &mut Value) -> bool {
+    let Some(text) = part["text"].as_str() else { return true };
+    let Some(rest) = without_billing_header(text) else { return false };
+    if rest.len() < text.len() {
+        part["text"] = rest.into();
+    }
+    true
 }

@@ -22,7 +22,7 @@ const OPAQUE_FIELDS: [&str; 8] = [
 ];
 
 /// Parses the prompts of a request.
-pub(super) fn parse(fields: &mut Fields<'_>) -> Result<Vec<Content>, Invalid> {
+pub(super) fn parse(fields: &mut Fields<'_>) -> Result<Prompts, Invalid> {
     for name in OPAQUE_FIELDS {
         let is_absent_or_empty = fields.get::<[IgnoredAny; 0]>(name).is_ok();
         if !is_absent_or_empty {
@@ -30,11 +30,21 @@ pub(super) fn parse(fields: &mut Fields<'_>) -> Result<Vec<Content>, Invalid> {
         }
     }
     let name = PROMPT_FIELDS.into_iter().find(|name| fields.has(name)).ok_or(Invalid)?;
-    Ok(fields.get::<Prompts>(name)?.ok_or(Invalid)?.0)
+    fields.get(name)?.ok_or(Invalid)
 }
 
 /// One or more prompts. They are read in one pass: an untagged enum would first copy them, whatever they contain.
-struct Prompts(Vec<Content>);
+pub(super) struct Prompts {
+    /// The first [`MAX_PROMPTS`], and the number of the others.
+    pub(super) first: Vec<Content>,
+    pub(super) omitted: u32,
+}
+
+impl Prompts {
+    fn one(content: Content) -> Self {
+        Self { first: vec![content], omitted: 0 }
+    }
+}
 
 /// Element of a list. The first one tells whether the list is one prompt or several.
 enum Element {
@@ -44,32 +54,32 @@ enum Element {
 
 impl<'de> Deserialize<'de> for Prompts {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(PromptsVisitor).map(Self)
+        deserializer.deserialize_any(PromptsVisitor)
     }
 }
 
 struct PromptsVisitor;
 
 impl<'de> Visitor<'de> for PromptsVisitor {
-    type Value = Vec<Content>;
+    type Value = Prompts;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a text, a list of token ids, or a list of these")
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<Self::Value, E> {
-        Ok(vec![Content::Text(text.to_owned())])
+        Ok(Prompts::one(Content::Text(text.to_owned())))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Self::Value, A::Error> {
         match list.next_element()? {
-            None => Ok(vec![Content::TokenIds([].into())]),
+            None => Ok(Prompts::one(Content::TokenIds([].into()))),
             Some(Element::TokenId(first)) => {
                 let mut ids = vec![first];
                 while let Some(id) = list.next_element()? {
                     ids.push(id);
                 }
-                Ok(vec![Content::TokenIds(ids.into())])
+                Ok(Prompts::one(Content::TokenIds(ids.into())))
             }
             Some(Element::Prompt(first)) => {
                 let mut prompts = vec![first];
@@ -77,10 +87,11 @@ impl<'de> Visitor<'de> for PromptsVisitor {
                     match list.next_element()? {
                         Some(Element::Prompt(prompt)) => prompts.push(prompt),
                         Some(Element::TokenId(_)) => return Err(de::Error::custom("a token id among prompts")),
-                        None => return Ok(prompts),
+                        None => return Ok(Prompts { first: prompts, omitted: 0 }),
                     }
                 }
-                IgnoredAny.visit_seq(list).map(|_| prompts)
+                let others = Vec::<IgnoredAny>::deserialize(SeqAccessDeserializer::new(list))?;
+                Ok(Prompts { first: prompts, omitted: u32::try_from(others.len()).unwrap_or(u32::MAX) })
             }
         }
     }

@@ -160,6 +160,7 @@ impl Hasher {
             continue_final_message: _,
             turn_options: _,
             is_lossy: _,
+            depends_on_engine: _,
             disables_thinking: _,
             billing_hash: _,
         } = chat;

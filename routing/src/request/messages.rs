@@ -1,8 +1,9 @@
-//! Parser for the Messages API of Anthropic. It builds the chat that vLLM 0.32 renders for such a request.
+//! Parser for the Messages API of Anthropic. It builds the chat that vLLM 0.36 renders for such a request.
 
-use crate::request::chat::{self, BILLING_HEADER};
+use crate::request::chat;
 use crate::request::fields::{Fields, Invalid, object, take};
 use crate::request::prompt::{Conversation, parts};
+use prefixd_tokenizer::BILLING_HEADER;
 use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -37,8 +38,12 @@ pub(super) fn parse(fields: &mut Fields<'_>, messages: Vec<Value>, tools: Vec<Va
             (Value::Null, _) => return Err(Invalid),
             (role, content) if role == "system" => {
                 // Whether vLLM keeps the message in place depends on the template.
-                chat.is_lossy = true;
-                chat.add_system(content);
+                chat.has_later_system = true;
+                // Other blocks add or remove tools.
+                chat.is_lossy |= content.as_array().into_iter().flatten().any(|block| block["type"] != "text");
+                if !content.as_str().is_some_and(|text| text.starts_with(BILLING_HEADER)) {
+                    chat.add_system(content);
+                }
             }
             (role, Value::Array(blocks)) => chat.add_blocks(role, blocks),
             (role, content) => chat.messages.push(object([("role", role), ("content", content)])),
@@ -46,11 +51,16 @@ pub(super) fn parse(fields: &mut Fields<'_>, messages: Vec<Value>, tools: Vec<Va
     }
     let mut conversation = chat::conversation(fields, chat.messages, tools.into_iter().map(tool).collect())?;
     let mut output = fields.value("output_config")?.unwrap_or_default();
-    let is_disabled = fields.value("thinking")?.is_some_and(|thinking| thinking["type"] == "disabled");
+    let thinking = fields.value("thinking")?.unwrap_or_default();
+    let is_disabled = matches!(thinking["type"].as_str(), Some("disabled" | "between_tools"));
     // For some templates vLLM takes the effort `low` instead.
     conversation.set_reasoning_effort(if is_disabled { Some("none") } else { output["effort"].as_str() });
     conversation.turn_options.extend(Some(take(&mut output, "format")).filter(|format| !format.is_null()));
-    conversation.is_lossy = chat.is_lossy || is_disabled;
+    conversation.remove_unset_arguments();
+    // vLLM passes an empty list on, which some templates take for tools.
+    let has_empty_tools = conversation.tools.is_none() && fields.has("tools");
+    conversation.is_lossy = chat.is_lossy || is_disabled || has_empty_tools;
+    conversation.depends_on_engine = chat.has_later_system;
     conversation.disables_thinking = is_disabled;
     conversation.billing_hash = billing_hash;
     Ok(conversation)
@@ -60,6 +70,9 @@ fn tool(mut tool: Value) -> Value {
     let names =
         [("name", "name"), ("description", "description"), ("parameters", "input_schema"), ("strict", "strict")];
     let mut function = object(names.map(|(name, own)| (name, take(&mut tool, own))));
+    if let Some(schema) = function["parameters"].as_object_mut() {
+        schema.entry("type").or_insert("object".into());
+    }
     let deferred = take(&mut tool, "defer_loading");
     if !deferred.is_null() {
         function["defer_loading"] = deferred;
@@ -72,6 +85,7 @@ fn tool(mut tool: Value) -> Value {
 struct Chat {
     messages: Vec<Value>,
     is_lossy: bool,
+    has_later_system: bool,
 }
 
 impl Chat {

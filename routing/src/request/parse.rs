@@ -114,7 +114,9 @@ fn read_sequences(prompt: &mut Prompt, fields: &mut Fields<'_>) -> Result<(), In
     {
         (Api::Completions, one(conversation))
     } else if is_possible(&[Api::Completions]) {
-        (Api::Completions, completions::parse(fields)?)
+        let prompts = completions::parse(fields)?;
+        prompt.omitted_sequences = prompts.omitted;
+        (Api::Completions, prompts.first)
     } else {
         return Err(Invalid);
     };

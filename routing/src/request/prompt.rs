@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 pub(crate) use prefixd_kinds::Api;
 
-/// Maximum number of prompts of one request that count for its routing.
+/// Maximum number of prompts of one request that are looked for in the caches.
 pub(crate) const MAX_PROMPTS: usize = 16;
 
 /// Types of the content parts that an engine replaces with placeholder tokens.
@@ -41,6 +41,8 @@ pub(crate) struct Prompt {
     /// The sequences that the engine computes separately. Only completions can have several; [`Api::Other`] and
     /// [`Api::Unknown`] have none.
     pub(crate) sequences: Vec<Sequence>,
+    /// Number of the sequences beyond [`MAX_PROMPTS`].
+    pub(crate) omitted_sequences: u32,
     /// Cache salt; empty if there is none.
     pub(crate) cache_salt: String,
     /// True if `cache_salt` was derived from SGLang's `extra_key`. That key separates caches, but events omit it, so
@@ -196,6 +198,8 @@ pub(crate) struct Conversation {
     pub(crate) turn_options: Vec<Value>,
     /// True if the messages lack something that the engine would render.
     pub(crate) is_lossy: bool,
+    /// True if the chat that the engine makes of the request depends on its template or on its version.
+    pub(crate) depends_on_engine: bool,
     /// True if a Messages request disables thinking. vLLM then chooses the reasoning effort by the model, while its
     /// `/render` path always takes `none`.
     pub(crate) disables_thinking: bool,
@@ -273,6 +277,11 @@ impl Prompt {
         bytes
     }
 
+    /// Number of all sequences.
+    pub(crate) fn sequence_count(&self) -> u32 {
+        self.omitted_sequences.saturating_add(self.sequences.len() as u32)
+    }
+
     /// The conversation, if the request has one.
     pub(crate) fn conversation(&self) -> Option<&Conversation> {
         match &self.sequences.first()?.content {
@@ -298,8 +307,18 @@ impl Conversation {
 
     /// True if only the engine's own handling of the request is sure to give the right tokens.
     pub(crate) fn needs_engine(&self) -> bool {
+        self.depends_on_engine || !self.can_be_rendered_on_node()
+    }
+
+    /// True if the node's renderer has all that vLLM would render.
+    pub(crate) fn can_be_rendered_on_node(&self) -> bool {
         let has_only_text = self.messages().iter().flat_map(parts).all(is_text);
-        self.is_lossy || !self.other_options.is_empty() || !self.turn_options.is_empty() || !has_only_text
+        !self.is_lossy && self.other_options.is_empty() && self.turn_options.is_empty() && has_only_text
+    }
+
+    /// Removes the variables that vLLM takes for unset, in all APIs but Responses.
+    pub(super) fn remove_unset_arguments(&mut self) {
+        self.template_arguments.retain(|_, value| !value.is_null() && *value != "auto");
     }
 
     /// Adds the reasoning effort to the variables, as vLLM does.

@@ -1,9 +1,9 @@
-//! Parser for the Responses API of OpenAI. It builds the chat that vLLM 0.32 renders for such a request.
+//! Parser for the Responses API of OpenAI. It builds the chat that vLLM 0.36 renders for such a request.
 
 use crate::request::chat;
 use crate::request::fields::{Fields, Invalid, object, take};
 use crate::request::prompt::Conversation;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// Parses a request with this input: a text, or a list of objects.
 pub(super) fn parse(fields: &mut Fields<'_>, input: Value) -> Result<Conversation, Invalid> {
@@ -19,14 +19,19 @@ pub(super) fn parse(fields: &mut Fields<'_>, input: Value) -> Result<Conversatio
     let instructions = fields.get::<String>("instructions")?.filter(|text| !text.is_empty());
     let mut messages =
         Vec::from_iter(instructions.map(|text| object([("role", "system".into()), ("content", text.into())])));
+    let tools = fields.list("tools")?;
+    let is_converted = |one: &Value| one["type"] == "custom" || one["type"] == "namespace";
+    let is_converted_call = |item: &Value| item["type"] == "custom_tool_call" || !item["namespace"].is_null();
+    let depends_on_engine = tools.iter().any(is_converted) || items.iter().any(is_converted_call);
     let mut is_lossy = false;
     for item in items {
         is_lossy |= !add_item(&mut messages, item);
     }
     let (functions, other_tools): (Vec<_>, Vec<_>) =
-        fields.list("tools")?.into_iter().partition(|tool| tool["type"] == "function");
+        tools.into_iter().partition(|tool| tool["type"] == "function" || is_converted(tool));
 
-    let mut conversation = chat::conversation(fields, messages, functions.into_iter().map(tool).collect())?;
+    let mut conversation = chat::conversation(fields, messages, functions.into_iter().flat_map(chat_tools).collect())?;
+    conversation.depends_on_engine = depends_on_engine;
     conversation.add_generation_prompt = !is_open;
     conversation.continue_final_message = is_open;
     conversation.set_reasoning_effort(fields.value("reasoning")?.unwrap_or_default()["effort"].as_str());
@@ -36,8 +41,52 @@ pub(super) fn parse(fields: &mut Fields<'_>, input: Value) -> Result<Conversatio
     Ok(conversation)
 }
 
-fn tool(mut function: Value) -> Value {
-    object([("type", take(&mut function, "type")), ("function", function)])
+/// Converts a function, a custom tool, or a namespace with several of them.
+fn chat_tools(mut tool: Value) -> Vec<Value> {
+    if tool["type"] != "namespace" {
+        return vec![chat_tool(tool, &Value::Null)];
+    }
+    let Value::Array(members) = take(&mut tool, "tools") else { return Vec::new() };
+    members.into_iter().map(|member| chat_tool(member, &tool["name"])).collect()
+}
+
+fn chat_tool(mut tool: Value, namespace: &Value) -> Value {
+    let mut function = if take(&mut tool, "type") == "custom" { custom_function(tool) } else { tool };
+    if let Some(name) = function.get_mut("name") {
+        *name = full_name(namespace, name.take());
+    }
+    object([("type", "function".into()), ("function", function)])
+}
+
+/// The function with one text argument that stands for a custom tool.
+fn custom_function(mut tool: Value) -> Value {
+    let mut description = take(&mut tool, "description");
+    if tool["format"]["type"] == "grammar" {
+        let [syntax, grammar] = ["syntax", "definition"].map(|name| tool["format"][name].as_str().unwrap_or_default());
+        let before = description.as_str().filter(|text| !text.is_empty()).map(|text| format!("{text}\n\n"));
+        let before = before.unwrap_or_default();
+        description = format!("{before}The `input` argument must match this {syntax} grammar:\n{grammar}").into();
+    }
+    let parameters = json!({
+        "type": "object",
+        "properties": {"input": {"type": "string", "description": "The text payload for this tool."}},
+        "required": ["input"],
+        "additionalProperties": false,
+    });
+    object([
+        ("name", take(&mut tool, "name")),
+        ("description", description),
+        ("parameters", parameters),
+        ("defer_loading", take(&mut tool, "defer_loading")),
+    ])
+}
+
+/// The name under which the model knows a member of a namespace.
+fn full_name(namespace: &Value, name: Value) -> Value {
+    match (namespace.as_str(), name.as_str()) {
+        (Some(namespace), Some(name)) if !namespace.is_empty() => format!("{namespace}__{name}").into(),
+        _ => name,
+    }
 }
 
 /// Adds an item to the messages. Returns false if the engine may render it differently.
@@ -46,14 +95,16 @@ fn add_item(messages: &mut Vec<Value>, mut item: Value) -> bool {
     let mut field = |name| take(&mut item, name);
     match kind.as_str().unwrap_or("message") {
         kind @ ("function_call" | "custom_tool_call") => {
-            let arguments = if kind == "function_call" { field("arguments") } else { field("input") };
-            let function = object([("name", field("name")), ("arguments", arguments)]);
+            let arguments = match kind {
+                "function_call" => field("arguments"),
+                _ => object([("input", field("input"))]).to_string().into(),
+            };
+            let function = object([("name", full_name(&field("namespace"), field("name"))), ("arguments", arguments)]);
             let call = object([("id", field("call_id")), ("function", function), ("type", "function".into())]);
             match messages.last_mut().and_then(|last| last.get_mut("tool_calls")?.as_array_mut()) {
                 Some(calls) => calls.push(call),
                 None => add_to_answer(messages, "tool_calls", vec![call].into()),
             }
-            return kind == "function_call" && field("namespace").is_null();
         }
         "function_call_output" | "custom_tool_call_output" => {
             messages.push(object([

@@ -237,3 +237,40 @@ fn an_extra_key_and_a_salt_both_separate_caches() {
         pairs.map(|(key, salt)| prompt(&json!({"text": "hi", "extra_key": key, "cache_salt": salt})).cache_salt);
     assert_eq!(BTreeSet::from(salts).len(), pairs.len());
 }
+
+#[test]
+fn the_tools_and_calls_of_coding_agents_become_functions() {
+    let patch =
+        json!({"type": "custom", "name": "patch", "format": {"type": "grammar", "syntax": "lark", "definition": "a"}});
+    let files = json!({"type": "namespace", "name": "files", "tools": [{"type": "function", "name": "read"}, patch]});
+    let call = json!({"type": "custom_tool_call", "call_id": "1", "namespace": "files", "name": "patch", "input": "b"});
+    let coder = prompt(&json!({"input": [call], "tools": [files]}));
+    let chat = coder.conversation().unwrap();
+    let [read, patch] = chat.tools() else { panic!("{:?}", chat.tools) };
+    assert_eq!([&read["function"]["name"], &patch["function"]["name"]], ["files__read", "files__patch"]);
+    assert_eq!(patch["function"]["description"], "The `input` argument must match this lark grammar:\na");
+    let function = json!({"name": "files__patch", "arguments": r#"{"input":"b"}"#});
+    assert_eq!(chat.messages[0]["tool_calls"][0]["function"], function);
+    assert!(chat.can_be_rendered_on_node() && chat.needs_engine());
+}
+
+#[test]
+fn a_later_system_message_can_be_rendered_unless_it_changes_the_tools() {
+    for (block, can_be_rendered) in
+        [(json!({"type": "text", "text": "b"}), true), (json!({"type": "tool_removal"}), false)]
+    {
+        let messages = json!([{"role": "user", "content": "a"}, {"role": "system", "content": [block]}]);
+        let agent = prompt(&json!({"messages": messages, "tools": [{"name": "f", "input_schema": {}}]}));
+        let chat = agent.conversation().unwrap();
+        assert_eq!((chat.can_be_rendered_on_node(), chat.needs_engine()), (can_be_rendered, true));
+        assert_eq!(chat.tools()[0]["function"]["parameters"], json!({"type": "object"}));
+    }
+}
+
+#[test]
+fn only_the_responses_api_passes_unset_variables_to_the_template() {
+    for (field, input, count) in [("messages", json!([]), 1), ("input", json!("hi"), 3)] {
+        let prompt = prompt(&json!({field: input, "chat_template_kwargs": {"a": null, "b": "auto", "c": false}}));
+        assert_eq!(prompt.conversation().unwrap().template_arguments.len(), count, "{field}");
+    }
+}

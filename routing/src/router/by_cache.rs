@@ -3,7 +3,7 @@
 
 use crate::engines::pool::RegisteredModel;
 use crate::identify::blocks::BlockScheme;
-use crate::identify::{Coverage, ESTIMATE_MARGIN, Identified, Need, PromptBlocks};
+use crate::identify::{Coverage, Demand, ESTIMATE_MARGIN, Identified, Need, PromptBlocks};
 use crate::journal::{Evidence, Outline};
 use crate::pick::{Claim, HashedPrefix, Progress, Request};
 use crate::request::prompt::{Content, MAX_PROMPTS, Prompt, Sequence};
@@ -76,10 +76,16 @@ impl Router {
         let scheme = candidates.scheme_for(prompt);
         let has_cache_reports = candidates.all().any(|replica| replica.is_cache_known);
         let need = need_for_tokens(resolved, prompt, candidates, round);
+        let call = request.frontend.choose_call();
+        let demand = Demand {
+            need,
+            deadline: call.and_then(|call| call.deadline),
+            gateway_id: call.and_then(|call| call.gateway_id),
+        };
         let now_us = self.index().now_us;
         let is_missing = |known: &PromptBlocks| candidates.is_missing(&self.index(), known);
         let tokenizers = || candidates.tokenizers(prompt, resolved.pool.as_deref(), request.authorization);
-        let found = self.identifier.identify(tokenizers, &scheme, prompt, need, now_us, is_missing).await;
+        let found = self.identifier.identify(tokenizers, &scheme, prompt, demand, now_us, is_missing).await;
 
         let first = prompt.sequences.first().ok_or(Reason::NoPrompt)?;
         let first_blocks = found.sequences.first().ok_or(Reason::NoPrompt)?.clone();
@@ -115,6 +121,13 @@ impl Router {
                 matches.push(Matches::none(blocks));
             }
         }
+        if prompt.omitted_sequences > 0 {
+            let sum: u64 = found.sequences.iter().map(|known| u64::from(known.tokens)).sum();
+            let tokens = sum * u64::from(prompt.omitted_sequences) / found.sequences.len() as u64;
+            // The omitted prompts can be far shorter than the first ones.
+            let tokens = tokens.min(resolved.request.size() as u64) as u32;
+            matches.push(Matches::none(PromptBlocks { tokens, ..PromptBlocks::default() }));
+        }
         matches
     }
 
@@ -130,7 +143,8 @@ impl Router {
         let IdentifiedPrompt { prompt, first, scheme, .. } = identified;
         let wanted = Request {
             conversation: first.digests.conversation as u64,
-            answers: prompt.answers,
+            prompts: prompt.sequence_count(),
+            answers: prompt.answers.max(1).saturating_mul(prompt.sequence_count()),
             max_answer_tokens: prompt.max_answer_tokens,
             system_prompt_tokens: identified.system_prompt_tokens(),
             claim: self.claim(resolved, candidates, identified.cache_need(resolved), round),

@@ -1,6 +1,7 @@
 //! Which engines a gateway is sent to, with and without contact between the node and the engines.
 
 mod departures;
+mod long_prompts;
 mod readings;
 mod stalls;
 mod wrong_tokens;

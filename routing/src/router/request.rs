@@ -83,6 +83,8 @@ impl<'a> Frontend<'a> {
 pub(crate) struct ChooseCall<'a> {
     /// The gateway's id of the request; `None` for a dry run.
     pub(crate) gateway_id: Option<NonZeroU64>,
+    /// When the caller gives up.
+    pub(crate) deadline: Option<tokio::time::Instant>,
     /// The model, unless the body alone names it.
     pub(crate) model: &'a str,
     /// Token ids in place of a body, and their cache salt.

@@ -8,7 +8,7 @@ mod remote;
 pub(crate) mod tokens;
 
 use crate::engines::engine::Engine;
-use crate::request::prompt::{Content, Conversation, Prompt};
+use crate::request::prompt::{Api, Content, Conversation, Prompt};
 use crate::tokenize::cache::PieceCache;
 use crate::tokenize::check::{Source, TenantModel, TokenizerChecks, TokenizerState};
 use crate::tokenize::tokens::Tokens;
@@ -156,8 +156,8 @@ impl PromptTokenizer {
     /// Tokenizes a prompt with the node's tokenizer, if it has one, without comparing that with an engine's.
     fn tokenize_alone(&self, target: Target, prompt: Arc<Prompt>) -> BoxFuture<'static, Option<Vec<Tokens>>> {
         let Some(local) = self.local.model(&target.model).cloned() else { return Box::pin(std::future::ready(None)) };
-        let needs_engine = prompt.conversation().is_some_and(|chat| chat.needs_engine());
-        let is_exact = !needs_engine && check::may_tokenize_on_node(&target, &prompt);
+        let can_render = prompt.conversation().is_none_or(Conversation::can_be_rendered_on_node);
+        let is_exact = can_render && check::may_tokenize_on_node(&target, &prompt);
         let cache = self.cache.clone();
         let workers = self.workers().clone();
         let timeout = self.local.limits().timeout;
@@ -179,27 +179,31 @@ fn local_tokens(
     is_checked: bool,
 ) -> Option<Vec<Tokens>> {
     let tokens = |content: &Content| {
+        let mut is_exact = is_checked;
         let (text, is_complete) = match content {
             Content::TokenIds(ids) => return Some(Tokens::exact(Arc::clone(ids))),
             Content::Text(text) => (Cow::from(text), true),
             Content::Chat(chat) => {
                 let (messages, is_complete) = text_messages(chat);
                 let before_media = (!is_complete).then(|| Value::from(messages));
-                let text = model.render(&Chat {
+                let chat = Chat {
                     messages: before_media.as_ref().unwrap_or(&chat.messages),
                     tools: chat.tools.as_ref(),
                     add_generation_prompt: chat.add_generation_prompt && is_complete,
                     continue_final_message: chat.continue_final_message && is_complete,
                     template_arguments: Some(&chat.template_arguments),
-                });
-                (text.ok()?.into(), is_complete)
+                    may_join_system_messages: prompt.api == Api::Messages,
+                };
+                let text = model.render(&chat).ok()?;
+                is_exact = is_checked && !model.is_ambiguous(&chat, &text);
+                (text.into(), is_complete)
             }
         };
         let ids = match prompt.add_special_tokens {
             true => model.encode_with_special_tokens(&text).map(Arc::from),
             false => cache.encode(model, [&target.tenant, &target.model, &prompt.cache_salt], &text),
         };
-        Some(Tokens::of_template(ids.ok()?, is_complete, is_checked))
+        Some(Tokens::of_template(ids.ok()?, is_complete, is_exact))
     };
     prompt.sequences.iter().map(|sequence| Some(tokens(&sequence.content)?.truncated(prompt.truncation))).collect()
 }

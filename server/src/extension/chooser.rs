@@ -9,16 +9,22 @@ use prefixd_proto::gateway::{ChooseRequest, ChooseResponse, ReportProgressReques
 use prefixd_raft::AdminExtension;
 use prometheus_client::registry::Registry;
 use std::sync::Arc;
+use tokio::time::Instant;
 use tonic::Status;
 
 /// Chooses engines for gateways, together with the choosers of the other nodes. The gRPC port has authorized and
 /// validated each request. [`AdminExtension`] has the calls on the node port.
 pub trait Chooser: AdminExtension {
-    /// Answers Choose. A dry run is neither counted nor remembered.
+    /// Answers Choose, which fails at `deadline`. A dry run is neither counted nor remembered.
     ///
     /// # Errors
     /// Another node should answer.
-    fn choose(&self, request: ChooseRequest, is_dry_run: bool) -> BoxFuture<'_, Result<Choice, Status>>;
+    fn choose(
+        &self,
+        request: ChooseRequest,
+        is_dry_run: bool,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Choice, Status>>;
 
     /// Answers ReportProgress.
     fn report_progress(&self, request: &ReportProgressRequest);

@@ -100,6 +100,7 @@ async fn the_first_call_gets_an_exact_answer_and_the_nodes_tokenizer_serves_all_
         of_body("/v1/responses", &json!({"model": "m", "input": text()})),
         of_body("/v1/messages", &chat("m", &text())),
         of_tokens(tokens()),
+        ChooseRequest { body: format!("\u{feff}{}", chat("m", &text())).into(), ..new_request() },
         ChooseRequest { model: "m".into(), ..of_body(CHAT, &chat("alias", &text())) },
     ];
     for request in requests {
@@ -110,10 +111,10 @@ async fn the_first_call_gets_an_exact_answer_and_the_nodes_tokenizer_serves_all_
         assert_eq!(response.engine.unwrap().url, format!("http://{}", fleet.engines[0].local_addr().unwrap()));
         fleet.report(request.request_id, Event::Completed, "").await;
     }
-    assert_eq!(fleet.responses("ok").await, Some(6.0));
-    assert_eq!((fleet.server.metric(ASKED).await, fleet.server.metric(MATCHED).await), (Some(492.0), Some(480.0)));
+    assert_eq!(fleet.responses("ok").await, Some(7.0));
+    assert_eq!((fleet.server.metric(ASKED).await, fleet.server.metric(MATCHED).await), (Some(574.0), Some(560.0)));
     let overview = overview(&fleet.server).await.index;
-    assert_eq!((overview.traffic.lookups, overview.traffic.matched.iter().sum()), (6, 480_u64));
+    assert_eq!((overview.traffic.lookups, overview.traffic.matched.iter().sum()), (7, 560_u64));
     assert_eq!((&*overview.summary.level, overview.has_lookups, overview.notices), ("ok", true, vec![]));
     fleet.stop().await;
 }
@@ -296,14 +297,16 @@ async fn choices_heal_the_index_and_reveal_a_wrong_model() {
 }
 
 #[tokio::test]
-async fn a_slow_choice_fails_and_is_not_counted() {
+async fn a_prompt_whose_tokens_are_late_gets_an_engine_before_the_deadline() {
     let stub = StubEngine::with_model("m");
     stub.route("/tokenize", axum::routing::post(std::future::pending::<()>));
     let server = start_node(&[("engine_networks", "127.0.0.0/8")]).await;
     register(&server, engine("a", &stub.address.to_string()), &[]).await;
     let mut client = GatewayClient::new(server.channel().await);
-    assert_eq!(client.choose(of_body(CHAT, &chat("m", "hi"))).await.unwrap_err().code(), Code::DeadlineExceeded);
-    assert_eq!(server.metric("prefixd_route_prompt_tokens_total{kind=\"asked\"}").await, Some(0.0));
+    // A slow machine may need more than the time that is kept for the answer.
+    let is_chosen =
+        async || client.choose(of_body(CHAT, &chat("m", "hi"))).await.is_ok_and(|one| replica(one.get_ref()) == "a");
+    wait_until("an engine is chosen", is_chosen).await;
     server.stop().await;
 }
 

@@ -38,7 +38,7 @@ impl Chat {
 }
 
 impl Site {
-    fn with_tokenizer() -> Self {
+    pub(super) fn with_tokenizer() -> Self {
         let dir = tempfile::tempdir().unwrap();
         write_model(&dir.path().join("m"));
         let mut site = Self::with_models(false, 1 << 30, LocalModels::load(dir.path()).unwrap().0);

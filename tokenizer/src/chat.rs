@@ -17,6 +17,8 @@ pub struct Chat<'a> {
     pub template_arguments: Option<&'a Map<String, Value>>,
     /// Whether all system messages are joined at the beginning if the template refuses later ones, as in the Messages API.
     pub may_join_system_messages: bool,
+    /// Whether a content that is a string reaches the template unchanged, as in engines other than vLLM.
+    pub keeps_strings: bool,
 }
 
 impl<'a> Chat<'a> {
@@ -29,6 +31,7 @@ impl<'a> Chat<'a> {
             continue_final_message: false,
             template_arguments: None,
             may_join_system_messages: false,
+            keeps_strings: false,
         }
     }
 }

@@ -62,7 +62,11 @@ pub(super) fn prepare<'a>(chat: &Chat<'a>, supports: TemplateSupport) -> Result<
     let list = chat.messages.as_array().ok_or(RenderError::NotAList)?;
     let mut prepared = Vec::new();
     for (index, message) in list.iter().enumerate() {
-        prepared.push(Message::new(message, supports).map_err(|source| RenderError::Message { index, source })?);
+        let mut converted = Message::new(message, supports).map_err(|source| RenderError::Message { index, source })?;
+        if let Some(text) = message["content"].as_str().filter(|_| chat.keeps_strings) {
+            converted.content = Content::Text(text.into());
+        }
+        prepared.push(converted);
     }
     if chat.may_join_system_messages && !supports.later_system {
         prepared = join_system_messages(prepared, "", supports.list_content);

@@ -21,6 +21,7 @@ fn chat(conversation: &Value) -> Chat<'_> {
         continue_final_message: flag("continue_final_message").unwrap_or(false),
         template_arguments: conversation.get("kwargs").and_then(Value::as_object),
         may_join_system_messages: false,
+        keeps_strings: false,
     }
 }
 
@@ -187,6 +188,8 @@ fn all_contents_have_the_one_form_that_the_template_gets() {
     };
     assert_eq!(prepared(&template("m.content"), &messages).unwrap(), "<s>;<a><><b>;<no>;c\nd;");
     assert_eq!(prepared(&template("m.get('content')"), &messages).unwrap(), "s;a\nb;no;c\nd;");
+    let chat = Chat { keeps_strings: true, ..Chat::of_messages(&messages) };
+    assert!(render(&template("m.content"), &chat).unwrap().starts_with("x-anthropic-billing-header: 1\ns;"));
 }
 
 #[test]

@@ -80,6 +80,11 @@ impl TextWorkers {
         Some(Slot { shared: Arc::clone(&self.0), tenant, queue_permits: Arc::clone(queue_permits) })
     }
 
+    /// True if a further text would not wait for a thread.
+    pub fn has_idle_thread(&self) -> bool {
+        self.0.thread_permits.available_permits() > 0
+    }
+
     /// Waits until a text is admitted. The caller must limit the wait.
     pub async fn wait_for_slot(&self, tenant: &str) -> Slot {
         loop {

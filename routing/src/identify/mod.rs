@@ -52,10 +52,11 @@ const HEAD_START: Duration = Duration::from_millis(20);
 /// Time before a caller's deadline that is kept for the choice and the answer, unless that is more than half of its time.
 const ANSWER_TIME: Duration = Duration::from_millis(250);
 /// Size of a body from which the other nodes are told of its tokenization. A gateway repeats a slow call on them.
-const SHARED_WORK_BYTES: usize = 16 << 10;
+const SHARED_WORK_BYTES: usize = 64 << 10;
 /// How often a repeated call looks for the tokens of the first one.
 const SHARED_WORK_INTERVAL: Duration = Duration::from_millis(10);
-/// Number of such tokenizations that are remembered.
+/// Number of such tokenizations that are remembered, and the time for which a repeated call relies on one.
+const SHARED_WORK_TIME: Duration = Duration::from_secs(1);
 const MAX_SHARED_WORK: usize = 1_024;
 
 /// Hash of a [`BlockScheme`], and the digest of a prefix.
@@ -175,7 +176,7 @@ pub(crate) struct Identifier {
     placements: Placements,
     recent: RecentPrompts,
     /// The gateways' ids of the requests that other nodes have begun to tokenize.
-    tokenized_elsewhere: FixedRecent<u64, (), MAX_SHARED_WORK>,
+    tokenized_elsewhere: FixedRecent<u64, Instant, MAX_SHARED_WORK>,
     outbox: Outbox,
     metrics: Arc<RouterMetrics>,
 }
@@ -241,10 +242,9 @@ impl Identifier {
         let time_left = deadline.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()));
         let wait = if need == Need::TokenIds { Duration::MAX } else { self.tokenizer.max_wait(prompt.body.len()) };
         let wait = wait.min(time_left - ANSWER_TIME.min(time_left / 2));
-        let shared_id = gateway_id.map(NonZeroU64::get).filter(|_| prompt.body.len() >= SHARED_WORK_BYTES);
+        let shared_id = gateway_id.map(NonZeroU64::get).filter(|_| is_shared_work(prompt));
         if shared_id.is_some_and(|id| self.is_tokenized_elsewhere(id)) {
-            let shared = if is_enough { Duration::ZERO } else { wait };
-            let found = tokio::time::timeout(shared, self.await_turn(scheme, prompt, now_us)).await;
+            let found = tokio::time::timeout(wait, self.await_turn(scheme, prompt, now_us)).await;
             return Identified { sequences: found.unwrap_or(sequences), ..Identified::default() };
         }
 
@@ -256,7 +256,7 @@ impl Identifier {
         if is_enough && !is_local && !is_refresh_due && !sequences.iter().any(is_missing) {
             return Identified { sequences, ..Identified::default() };
         }
-        if let Some(id) = shared_id {
+        if let Some(id) = shared_id.filter(|_| !is_local || self.tokenizer.workers().has_idle_thread()) {
             self.outbox.publish("", || Kind::Tokenizing(id));
         }
         let scheme = scheme.clone();
@@ -297,11 +297,11 @@ impl Identifier {
 
     /// Records that another node has begun to tokenize the prompt of a gateway's request.
     pub(crate) fn hear_tokenizing(&self, gateway_id: u64) {
-        self.tokenized_elsewhere.insert(gateway_id, ());
+        self.tokenized_elsewhere.insert(gateway_id, Instant::now());
     }
 
     pub(crate) fn is_tokenized_elsewhere(&self, gateway_id: u64) -> bool {
-        self.tokenized_elsewhere.get(&gateway_id).is_some()
+        self.tokenized_elsewhere.get(&gateway_id).is_some_and(|at| at.elapsed() < SHARED_WORK_TIME)
     }
 
     /// Describes a sequence without tokenizing it.
@@ -448,6 +448,12 @@ impl Identifier {
             .filter_map(|sent| Some((sent.adapter, self.turns.get(&sent.key).filter(|known| known.is_exact)?.blocks)))
             .collect()
     }
+}
+
+/// True if a prompt is so long that only one node should tokenize it, and the other nodes will get all its blocks.
+fn is_shared_work(prompt: &Prompt) -> bool {
+    let is_text = prompt.conversation().is_some_and(|chat| chat.first_media().is_none());
+    prompt.body.len() >= SHARED_WORK_BYTES && is_text && turns::is_continuable(prompt)
 }
 
 fn read_digest(bytes: &[u8]) -> Option<Digest> {

@@ -5,7 +5,7 @@
 //! learned from tokenized turns. Nodes share the blocks and this number, since the next turn may arrive at any node.
 
 use crate::identify::system_prompts::SystemPrompts;
-use crate::identify::{Key, PromptBlocks, read_digest};
+use crate::identify::{Key, PromptBlocks, SHARED_WORK_BYTES, read_digest};
 use crate::outbox::Outbox;
 use crate::recent::Recent;
 use crate::request::prompt::{Content, Conversation, Digest, Digests, MessageShape, Prompt, Role, Sequence};
@@ -211,12 +211,17 @@ impl Turns {
             whole: sequence.digests.whole,
             known,
             last_ids: Some(tokens.ids[tokens.ids.len().saturating_sub(TAIL_TOKENS)..].into()),
-            is_continuable: prompt.truncation.is_none()
-                && prompt.conversation().is_some_and(|chat| chat.add_generation_prompt),
+            is_continuable: is_continuable(prompt),
         };
         let key = last_key(scope, &sequence.digests);
         if turn.is_continuable {
-            self.outbox.publish_deferred("", || Kind::Turn(turn.message(key, previous.as_ref(), tail)));
+            let message = || Kind::Turn(turn.message(key, previous.as_ref(), tail));
+            // A repeated call may be waiting for it.
+            if prompt.body.len() >= SHARED_WORK_BYTES {
+                self.outbox.publish("", message);
+            } else {
+                self.outbox.publish_deferred("", message);
+            }
         }
         self.turns.insert(key, Arc::new(turn));
         unchanged_blocks.map(|blocks| block_tokens.saturating_mul(blocks as u32))
@@ -319,6 +324,11 @@ impl Turn {
         let stable = (self.known.tokens - tail).checked_div(block_tokens)? as usize;
         known.blocks.starts_with(self.known.blocks.get(..stable)?).then_some(tail)
     }
+}
+
+/// True if a later turn can begin with a prompt. Only such prompts are shared with the other nodes.
+pub(super) fn is_continuable(prompt: &Prompt) -> bool {
+    prompt.truncation.is_none() && prompt.conversation().is_some_and(|chat| chat.add_generation_prompt)
 }
 
 /// Key under which a sequence is remembered.

@@ -30,6 +30,8 @@ const PRIOR_ANSWERS: f64 = 2.0;
 const MAX_ANSWER_TOKENS: f64 = 4_096.0;
 /// Maximum number of answers that count for one request.
 const MAX_ANSWERS: u32 = 64;
+/// The same for all prompts of a batch.
+const MAX_BATCH_ANSWERS: u32 = 1_024;
 /// Expected growth of a running answer before other answers end and free their memory, as a share of the mean length.
 const GROWTH_SHARE: f64 = 0.125;
 /// Standard deviation of the memory of an answer, relative to the mean.
@@ -55,9 +57,10 @@ pub(super) struct Footprint {
 
 impl Footprint {
     pub(super) fn of(request: &Request) -> Self {
+        let prompts = request.prompts.max(1);
         Self {
-            answers: request.answers.clamp(1, MAX_ANSWERS),
-            prompt_tokens: (request.tokens.max(request.claim.tokens) / request.prompts.max(1)).min(MAX_UNPROVEN_TOKENS),
+            answers: request.answers.clamp(1, MAX_ANSWERS.saturating_mul(prompts).min(MAX_BATCH_ANSWERS)),
+            prompt_tokens: (request.tokens.max(request.claim.tokens) / prompts).min(MAX_UNPROVEN_TOKENS),
             max_answer_tokens: request.max_answer_tokens,
             adapter: (!request.adapter.is_empty()).then(|| xxh3_64(request.adapter.as_bytes())),
         }

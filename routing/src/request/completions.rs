@@ -1,7 +1,7 @@
 //! Parser for the completions of the OpenAI API, and for the engines' native requests.
 
 use crate::request::fields::{Fields, Invalid};
-use crate::request::prompt::{Content, MAX_PROMPTS};
+use crate::request::prompt::{Content, MAX_PROMPTS, Omitted};
 use serde::Deserialize;
 use serde::de::value::SeqAccessDeserializer;
 use serde::de::{self, Deserializer, IgnoredAny, SeqAccess, Visitor};
@@ -35,14 +35,14 @@ pub(super) fn parse(fields: &mut Fields<'_>) -> Result<Prompts, Invalid> {
 
 /// One or more prompts. They are read in one pass: an untagged enum would first copy them, whatever they contain.
 pub(super) struct Prompts {
-    /// The first [`MAX_PROMPTS`], and the number of the others.
+    /// The first [`MAX_PROMPTS`].
     pub(super) first: Vec<Content>,
-    pub(super) omitted: u32,
+    pub(super) omitted: Omitted,
 }
 
 impl Prompts {
     fn one(content: Content) -> Self {
-        Self { first: vec![content], omitted: 0 }
+        Self { first: vec![content], omitted: Omitted::default() }
     }
 }
 
@@ -82,16 +82,15 @@ impl<'de> Visitor<'de> for PromptsVisitor {
                 Ok(Prompts::one(Content::TokenIds(ids.into())))
             }
             Some(Element::Prompt(first)) => {
-                let mut prompts = vec![first];
-                while prompts.len() < MAX_PROMPTS {
-                    match list.next_element()? {
-                        Some(Element::Prompt(prompt)) => prompts.push(prompt),
-                        Some(Element::TokenId(_)) => return Err(de::Error::custom("a token id among prompts")),
-                        None => return Ok(Prompts { first: prompts, omitted: 0 }),
+                let mut prompts = Prompts::one(first);
+                while let Some(element) = list.next_element()? {
+                    match element {
+                        Element::TokenId(_) => return Err(de::Error::custom("a token id among prompts")),
+                        Element::Prompt(prompt) if prompts.first.len() < MAX_PROMPTS => prompts.first.push(prompt),
+                        Element::Prompt(prompt) => prompts.omitted.add(&prompt),
                     }
                 }
-                let others = Vec::<IgnoredAny>::deserialize(SeqAccessDeserializer::new(list))?;
-                Ok(Prompts { first: prompts, omitted: u32::try_from(others.len()).unwrap_or(u32::MAX) })
+                Ok(prompts)
             }
         }
     }

@@ -65,6 +65,10 @@ impl Digests {
         }
         if let Content::Chat(chat) = content {
             hasher.state.update([u8::from(chat.add_generation_prompt), u8::from(chat.continue_final_message)]);
+            // A chat that lacks something must not pass for the chat that never had it.
+            if chat.is_lossy || chat.depends_on_engine {
+                hasher.state.update([END, u8::from(chat.is_lossy), u8::from(chat.disables_thinking)]);
+            }
             for option in &chat.turn_options {
                 hasher.name(&option.to_string());
             }

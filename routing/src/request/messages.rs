@@ -60,7 +60,7 @@ pub(super) fn parse(fields: &mut Fields<'_>, messages: Vec<Value>, tools: Vec<Va
     // vLLM passes an empty list on, which some templates take for tools.
     let has_empty_tools = conversation.tools.is_none() && fields.has("tools");
     conversation.is_lossy = chat.is_lossy || is_disabled || has_empty_tools;
-    conversation.depends_on_engine = chat.has_later_system;
+    conversation.depends_on_engine |= chat.has_later_system;
     conversation.disables_thinking = is_disabled;
     conversation.billing_hash = billing_hash;
     Ok(conversation)

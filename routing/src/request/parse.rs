@@ -115,7 +115,7 @@ fn read_sequences(prompt: &mut Prompt, fields: &mut Fields<'_>) -> Result<(), In
         (Api::Completions, one(conversation))
     } else if is_possible(&[Api::Completions]) {
         let prompts = completions::parse(fields)?;
-        prompt.omitted_sequences = prompts.omitted;
+        prompt.omitted = prompts.omitted;
         (Api::Completions, prompts.first)
     } else {
         return Err(Invalid);

@@ -41,8 +41,7 @@ pub(crate) struct Prompt {
     /// The sequences that the engine computes separately. Only completions can have several; [`Api::Other`] and
     /// [`Api::Unknown`] have none.
     pub(crate) sequences: Vec<Sequence>,
-    /// Number of the sequences beyond [`MAX_PROMPTS`].
-    pub(crate) omitted_sequences: u32,
+    pub(crate) omitted: Omitted,
     /// Cache salt; empty if there is none.
     pub(crate) cache_salt: String,
     /// True if `cache_salt` was derived from SGLang's `extra_key`. That key separates caches, but events omit it, so
@@ -81,6 +80,25 @@ pub(crate) struct Prompt {
     pub(crate) body: Bytes,
     /// Memory that is reserved for this prompt.
     pub(crate) memory: Option<ParseMemory>,
+}
+
+/// The sequences of a request beyond [`MAX_PROMPTS`].
+#[derive(Debug, Default)]
+pub(crate) struct Omitted {
+    pub(crate) count: u32,
+    /// Their size, as in [`Checkpoint::bytes`].
+    pub(crate) bytes: usize,
+}
+
+impl Omitted {
+    pub(super) fn add(&mut self, content: &Content) {
+        self.count += 1;
+        self.bytes += match content {
+            Content::TokenIds(ids) => size_of_val(&**ids),
+            Content::Text(text) => text.len(),
+            Content::Chat(_) => 0,
+        };
+    }
 }
 
 /// One sequence of tokens.
@@ -279,7 +297,7 @@ impl Prompt {
 
     /// Number of all sequences.
     pub(crate) fn sequence_count(&self) -> u32 {
-        self.omitted_sequences.saturating_add(self.sequences.len() as u32)
+        self.omitted.count.saturating_add(self.sequences.len() as u32)
     }
 
     /// The conversation, if the request has one.
@@ -318,7 +336,9 @@ impl Conversation {
 
     /// Removes the variables that vLLM takes for unset, in all APIs but Responses.
     pub(super) fn remove_unset_arguments(&mut self) {
+        let count = self.template_arguments.len();
         self.template_arguments.retain(|_, value| !value.is_null() && *value != "auto");
+        self.depends_on_engine |= self.template_arguments.len() < count;
     }
 
     /// Adds the reasoning effort to the variables, as vLLM does.

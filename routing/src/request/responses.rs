@@ -5,6 +5,10 @@ use crate::request::fields::{Fields, Invalid, object, take};
 use crate::request::prompt::Conversation;
 use serde_json::{Value, json};
 
+/// Limits for the tools that are converted, which multiplies their size: the name of a namespace, and their number.
+const MAX_NAMESPACE_BYTES: usize = 256;
+const MAX_CONVERTED_TOOLS: usize = 1_024;
+
 /// Parses a request with this input: a text, or a list of objects.
 pub(super) fn parse(fields: &mut Fields<'_>, input: Value) -> Result<Conversation, Invalid> {
     let items = match input {
@@ -23,6 +27,12 @@ pub(super) fn parse(fields: &mut Fields<'_>, input: Value) -> Result<Conversatio
     let is_converted = |one: &Value| one["type"] == "custom" || one["type"] == "namespace";
     let is_converted_call = |item: &Value| item["type"] == "custom_tool_call" || !item["namespace"].is_null();
     let depends_on_engine = tools.iter().any(is_converted) || items.iter().any(is_converted_call);
+    let converted = || tools.iter().filter(|tool| is_converted(tool));
+    let count: usize = converted().map(|tool| tool["tools"].as_array().map_or(1, Vec::len)).sum();
+    let has_long_name = |tool: &Value| tool["name"].as_str().is_some_and(|name| name.len() > MAX_NAMESPACE_BYTES);
+    if count > MAX_CONVERTED_TOOLS || converted().any(has_long_name) {
+        return Err(Invalid);
+    }
     let mut is_lossy = false;
     for item in items {
         is_lossy |= !add_item(&mut messages, item);

@@ -274,3 +274,20 @@ fn only_the_responses_api_passes_unset_variables_to_the_template() {
         assert_eq!(prompt.conversation().unwrap().template_arguments.len(), count, "{field}");
     }
 }
+
+#[test]
+fn tools_whose_conversion_would_multiply_the_body_are_not_converted() {
+    for (name_bytes, members, api) in [(256, 1_024, Api::Responses), (257, 1, Api::Unknown), (1, 1_025, Api::Unknown)] {
+        let members = vec![json!({"type": "custom", "name": "f"}); members];
+        let namespace = json!({"type": "namespace", "name": "n".repeat(name_bytes), "tools": members});
+        assert_eq!(prompt(&json!({"input": "hi", "tools": [namespace]})).api, api, "{name_bytes}");
+    }
+}
+
+#[test]
+fn a_chat_that_lacks_something_has_another_digest_than_one_that_never_had_it() {
+    let plain = json!({"system": "s", "messages": [{"role": "user", "content": "hi"}]});
+    let mut lossy = plain.clone();
+    lossy["tools"] = json!([]);
+    assert_ne!(prompt(&plain).sequences[0].digests.whole, prompt(&lossy).sequences[0].digests.whole);
+}

@@ -3,7 +3,7 @@
 
 use crate::engines::pool::RegisteredModel;
 use crate::identify::blocks::BlockScheme;
-use crate::identify::{Coverage, Demand, ESTIMATE_MARGIN, Identified, Need, PromptBlocks};
+use crate::identify::{BYTES_PER_TOKEN, Coverage, Demand, ESTIMATE_MARGIN, Identified, Need, PromptBlocks};
 use crate::journal::{Evidence, Outline};
 use crate::pick::{Claim, HashedPrefix, Progress, Request};
 use crate::request::prompt::{Content, MAX_PROMPTS, Prompt, Sequence};
@@ -121,11 +121,8 @@ impl Router {
                 matches.push(Matches::none(blocks));
             }
         }
-        if prompt.omitted_sequences > 0 {
-            let sum: u64 = found.sequences.iter().map(|known| u64::from(known.tokens)).sum();
-            let tokens = sum * u64::from(prompt.omitted_sequences) / found.sequences.len() as u64;
-            // The omitted prompts can be far shorter than the first ones.
-            let tokens = tokens.min(resolved.request.size() as u64) as u32;
+        if prompt.omitted.count > 0 {
+            let tokens = (prompt.omitted.bytes / BYTES_PER_TOKEN) as u32;
             matches.push(Matches::none(PromptBlocks { tokens, ..PromptBlocks::default() }));
         }
         matches

@@ -135,6 +135,7 @@ pub(super) fn may_tokenize_on_node(target: &Target, prompt: &Prompt) -> bool {
     let has_usual_role = |message: &Value| matches!(message["role"].as_str(), Some("system" | "user" | "assistant"));
     let ends_with_question = chat.messages().last().is_some_and(|last| last["role"] == "user");
     Form::of(prompt) == Form::PlainChat
+        && !chat.depends_on_engine
         && chat.add_generation_prompt
         && ends_with_question
         && chat.messages().iter().all(has_usual_role)

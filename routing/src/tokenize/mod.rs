@@ -193,6 +193,7 @@ fn local_tokens(
                     continue_final_message: chat.continue_final_message && is_complete,
                     template_arguments: Some(&chat.template_arguments),
                     may_join_system_messages: prompt.api == Api::Messages,
+                    keeps_strings: !target.prepares_chats_like_node(),
                 };
                 let text = model.render(&chat).ok()?;
                 is_exact = is_checked && !model.is_ambiguous(&chat, &text);

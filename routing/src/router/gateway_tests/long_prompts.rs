@@ -22,7 +22,7 @@ async fn a_repeated_call_takes_the_tokens_of_the_first_node() {
     tokio::time::pause();
     sleep(SECOND).await;
     tokio::time::resume();
-    let chat = json!({"model": "m", "messages": [{"role": "user", "content": "w1 ".repeat(10_000)}]});
+    let chat = json!({"model": "m", "messages": [{"role": "user", "content": "w1 ".repeat(22_000)}]});
     let repeat = async {
         while !peer.router.identifier.is_tokenized_elsewhere(7) {
             tokio::task::yield_now().await;
@@ -31,19 +31,19 @@ async fn a_repeated_call_takes_the_tokens_of_the_first_node() {
     };
     let both = tokio::time::timeout(60 * SECOND, futures::future::join(site.choose(7, &chat), repeat));
     let (first, second) = both.await.unwrap();
-    assert_eq!((first.prompt_tokens, second.prompt_tokens), (10_002, 10_002));
+    assert_eq!((first.prompt_tokens, second.prompt_tokens), (22_002, 22_002));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_batch_counts_as_all_its_prompts_and_answers() {
     let site = Site::with_engines(&["a", "b"]);
-    let prompts = Vec::from_iter((0..40).map(|seed| Vec::from_iter(seed * 100..seed * 100 + 20)));
+    let prompts = Vec::from_iter((0..100).map(|seed| vec![seed; if seed < 16 { 5 } else { 20 }]));
     let mut batch = site.route(&json!({"model": "m", "prompt": prompts, "stream": true})).await;
-    assert_eq!(batch.prompt_tokens, 800);
+    assert_eq!(batch.prompt_tokens, 16 * 5 + 84 * 20);
     let mut tickets = vec![site.router.ticket(&mut batch, None, Observer::Gateway)];
-    for seed in 100..116 {
+    for seed in 100..180 {
         tickets.last_mut().unwrap().first_token();
-        sleep(SECOND).await;
+        sleep(SECOND / 5).await;
         let prompt = Vec::from_iter(seed * 100..seed * 100 + 20);
         let mut route = site.route(&json!({"model": "m", "prompt": prompt, "stream": true})).await;
         assert_ne!(route.replica.id, batch.replica.id, "request {}", tickets.len());

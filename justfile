@@ -79,6 +79,11 @@ nightly *PARTS:
 endurance *FLAGS:
     tests/endurance/run.sh {{ FLAGS }}
 
+# Compare the chats that a binary renders with those of vLLM
+[group('check')]
+compare-renderer BINARY *ARGS:
+    tests/engines/renderer/run.sh {{ BINARY }} {{ ARGS }}
+
 # Check the Go client
 [group('check')]
 check-go:

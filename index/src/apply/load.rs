@@ -69,7 +69,6 @@ impl SnapshotLoader {
         let header = self.header.ok_or(LoadError::Header)?;
         self.index.set_policies(&self.policies);
         self.index.hide_inactive_replicas();
-        self.index.sync_orders();
         let found = self.index.digest();
         if found != expected_digest {
             return Err(LoadError::Digest { found, expected: expected_digest });

@@ -214,7 +214,6 @@ impl Index {
         }
         self.period.has_evictions |= applied.evictions.has_cap_or_quota_evictions();
         self.period.advance(self.time_us, self.meta.entry_cap());
-        self.sync_orders();
         self.finish_log_entry(log_index);
         applied
     }

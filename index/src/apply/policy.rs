@@ -66,7 +66,8 @@ impl Index {
         for &replica in &replicas {
             let state = &mut self.replicas[replica];
             state.set_rank_by(self.tenants[state.shared.domain.tenant.number].rank_by());
-            self.mark_dirty(replica);
+            self.mark_age_dirty(replica);
+            self.mark_victim_dirty(replica);
             if let Some((ttl, key)) = self.stats_order_key(replica) {
                 self.orders.stats.insert(ttl, key);
             }

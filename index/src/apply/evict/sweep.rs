@@ -47,6 +47,7 @@ impl Index {
         let mut expired = 0;
         // Entries of the same age are removed as a group. A group that proves too large isn't searched again.
         let mut skipped_group_us = None;
+        self.update_due_age_keys();
         while expired < limit {
             let Some(candidate) = self.first_expired() else { break };
             let seen_us = candidate.top.first.rank.seen_us;

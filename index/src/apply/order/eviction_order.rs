@@ -87,7 +87,7 @@ impl TtlClass {
         settings::policy_ttl_us(policies, tenant).map_or(Self::Default, Self::Own)
     }
 
-    fn has_expired(self, since_us: u64, now_us: u64, default_ttl_us: u64) -> bool {
+    pub(crate) fn has_expired(self, since_us: u64, now_us: u64, default_ttl_us: u64) -> bool {
         now_us.saturating_sub(since_us) >= self.ttl_us(default_ttl_us)
     }
 
@@ -188,6 +188,7 @@ pub(crate) struct EvictionOrders {
     pub(crate) ages: TtlOrder<AgeKey>,
     /// All stats rows.
     pub(crate) stats: TtlOrder<StatsKey>,
-    /// Numbers of the replicas whose first entry may have changed.
-    pub(crate) dirty: Vec<u32>,
+    /// Numbers of the replicas whose key in `victims`, or in `ages`, may be too high.
+    pub(crate) dirty_victims: BTreeSet<u32>,
+    pub(crate) dirty_ages: BTreeSet<u32>,
 }

@@ -225,6 +225,12 @@ impl LazyHeap {
         }
     }
 
+    /// Returns a lower bound of all last-seen times, without reading a slab. The heap must be ordered by age.
+    pub(crate) fn oldest_bound_us(&self) -> Option<u64> {
+        let first_bound = self.bounds.peek().map(|Reverse(bound)| bound.rank().seen_us);
+        first_bound.into_iter().chain(self.exact.peek().map(|Reverse(key)| key.rank.seen_us)).min()
+    }
+
     /// Returns the lowest rank apart from the first exact key.
     fn second_rank(&self) -> Option<EvictionRank> {
         // In a binary heap, the second item is one of the two children of the root.

@@ -2,8 +2,11 @@
 //! so that clearing a replica takes constant time.
 //!
 //! A replica's *first* entry is its next to be evicted. The orders across replicas hold a lower bound of that entry,
-//! the replica's *key*. A replica is *dirty* while its keys may be too high, until [`Index::sync_orders`] runs.
-//! The *age* key orders replicas for expiry, and the *victim* key for eviction at the *cap* on the size of the index.
+//! the replica's *key*. The *age* key orders replicas for expiry, and the *victim* key for eviction at the *cap* on the
+//! size of the index.
+//!
+//! A write only marks a key as *dirty*, which means that it may be too high. The key is computed when an entry may have
+//! expired, or must be evicted. An index that removes nothing therefore never ranks its entries.
 
 use crate::apply::Index;
 use crate::apply::open_chains::OpenChains;
@@ -39,7 +42,6 @@ pub(crate) struct ReplicaState {
     /// The same slabs by access count; only for LFU tenants.
     by_accesses: Option<LazyHeap>,
     order_keys: OrderKeys,
-    is_dirty: bool,
 }
 
 /// Keys of a replica in the orders over all replicas: lower bounds of its first entries.
@@ -51,6 +53,8 @@ struct OrderKeys {
     victim: Option<VictimKey>,
     /// The entry from which `victim` was built. It is valid only until the next change of the replica.
     victim_entry: Option<HeapTop>,
+    is_age_dirty: bool,
+    is_victim_dirty: bool,
 }
 
 impl ReplicaState {
@@ -68,7 +72,6 @@ impl ReplicaState {
             by_age: LazyHeap::default(),
             by_accesses: (rank_by == RankBy::Accesses).then(LazyHeap::default),
             order_keys: OrderKeys::default(),
-            is_dirty: false,
         }
     }
 
@@ -109,13 +112,6 @@ impl ReplicaState {
             by_accesses
         });
     }
-
-    /// True if an entry last seen at `seen_us` may precede the current keys.
-    fn may_precede_keys(&self, seen_us: u64) -> bool {
-        let OrderKeys { age, victim, .. } = &self.order_keys;
-        age.as_ref().is_none_or(|key| seen_us <= key.last_seen_us)
-            || victim.as_ref().is_none_or(|key| seen_us <= key.age.last_seen_us)
-    }
 }
 
 /// Next entry to evict.
@@ -140,7 +136,9 @@ impl Index {
         let slot = replica.shared.domain_slot();
         let first_rank = |slab, rank_by| store.next_to_evict(slab, slot, rank_by).map(|first| first.rank);
         // Checked even if the slab needs no new bound: the replica's keys stay exact when its heap is compacted.
-        let mut becomes_dirty = replica.may_precede_keys(seen_us);
+        let OrderKeys { age, victim, .. } = &replica.order_keys;
+        let may_precede_age = age.as_ref().is_none_or(|key| seen_us <= key.last_seen_us);
+        let mut may_precede_victim = victim.as_ref().is_none_or(|key| seen_us <= key.age.last_seen_us);
         if replica.by_age.needs_bound(edit.prior_oldest_us, seen_us) {
             replica.by_age.push_by_age(edit.slab, seen_us);
             replica.by_age.compact_if_due(|slab| first_rank(slab, RankBy::Age));
@@ -150,10 +148,13 @@ impl Index {
         if may_lower_rank && let Some(by_accesses) = &mut replica.by_accesses {
             by_accesses.push_unranked(edit.slab);
             by_accesses.compact_if_due(|slab| first_rank(slab, RankBy::Accesses));
-            becomes_dirty = true;
+            may_precede_victim = true;
         }
-        if becomes_dirty {
-            self.mark_dirty(replica_number);
+        if may_precede_age {
+            self.mark_age_dirty(replica_number);
+        }
+        if may_precede_victim {
+            self.mark_victim_dirty(replica_number);
         }
     }
 
@@ -170,12 +171,19 @@ impl Index {
         }
     }
 
-    /// Marks a replica whose first entries may have changed.
-    pub(crate) fn mark_dirty(&mut self, replica_number: u32) {
+    /// Marks a replica whose oldest entry may have changed.
+    pub(crate) fn mark_age_dirty(&mut self, replica_number: u32) {
         let replica = &mut self.replicas[replica_number];
-        if !replica.is_dirty && !replica.is_cleared() {
-            replica.is_dirty = true;
-            self.orders.dirty.push(replica_number);
+        if !replica.is_cleared() && !std::mem::replace(&mut replica.order_keys.is_age_dirty, true) {
+            self.orders.dirty_ages.insert(replica_number);
+        }
+    }
+
+    /// Marks a replica whose next entry to evict may have changed.
+    pub(crate) fn mark_victim_dirty(&mut self, replica_number: u32) {
+        let replica = &mut self.replicas[replica_number];
+        if !replica.is_cleared() && !std::mem::replace(&mut replica.order_keys.is_victim_dirty, true) {
+            self.orders.dirty_victims.insert(replica_number);
         }
     }
 
@@ -195,22 +203,25 @@ impl Index {
         })
     }
 
-    /// Updates the keys of all dirty replicas.
-    pub(crate) fn sync_orders(&mut self) {
-        while let Some(replica_number) = self.orders.dirty.pop() {
-            // The number may have been reused for another replica. Updating that one does no harm.
-            if self.replicas.get(replica_number).is_some_and(|replica| !replica.is_cleared()) {
-                self.replicas[replica_number].is_dirty = false;
-                self.update_age_key(replica_number);
-                self.update_victim_key(replica_number);
-            }
+    /// Updates the dirty age keys of the replicas that may have an expired entry.
+    pub(crate) fn update_due_age_keys(&mut self) {
+        let Self { replicas, tenants, orders, time_us, meta, .. } = self;
+        let is_due = |number: &u32| {
+            let replica = &replicas[*number];
+            let ttl = tenants[replica.shared.domain.tenant.number].ttl;
+            replica.by_age.oldest_bound_us().is_none_or(|us| ttl.has_expired(us, *time_us, meta.default_ttl_us))
+        };
+        let due: Vec<u32> = orders.dirty_ages.extract_if(.., is_due).collect();
+        for replica_number in due {
+            self.replicas[replica_number].order_keys.is_age_dirty = false;
+            self.update_age_key(replica_number);
         }
     }
 
     /// Returns the oldest expired entry. As keys are only lower bounds, updates the first key until it is current.
+    /// [`Index::update_due_age_keys`] must have run since the last write.
     pub(crate) fn first_expired(&mut self) -> Option<EvictionCandidate> {
         loop {
-            self.sync_orders();
             let replica = self.orders.ages.first_expired(self.time_us, self.meta.default_ttl_us)?.replica.number;
             if let KeyCheck::Current(top) = self.update_age_key(replica) {
                 return Some(EvictionCandidate { replica, top });
@@ -220,8 +231,11 @@ impl Index {
 
     /// Returns the entry of a tenant that the cap evicts next.
     pub(crate) fn first_victim(&mut self, tenant_number: u32) -> Option<EvictionCandidate> {
+        while let Some(replica_number) = self.orders.dirty_victims.pop_first() {
+            self.replicas[replica_number].order_keys.is_victim_dirty = false;
+            self.update_victim_key(replica_number);
+        }
         loop {
-            self.sync_orders();
             let replica = self.orders.victims.iter(tenant_number).next()?.age.replica.number;
             // The slab may have been compacted after a change by another replica.
             if let Some(top) = self.replicas.get_mut(replica)?.order_keys.victim_entry.take()
@@ -290,6 +304,8 @@ impl Index {
         let replica = &mut replicas[replica_number];
         let ttl = tenants[tenant_number].ttl;
         let order_keys = std::mem::take(&mut replica.order_keys);
+        orders.dirty_ages.remove(&replica_number);
+        orders.dirty_victims.remove(&replica_number);
         if let Some(key) = order_keys.age {
             orders.ages.remove(ttl, &key);
         }

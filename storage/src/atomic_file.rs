@@ -12,7 +12,15 @@ use rustix::fs::{Advice, OFlags, fadvise};
 /// # Errors
 /// An I/O error.
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
+    #[cfg(test)]
+    SYNCED_ENTRIES.with_borrow_mut(|synced| synced.push((dir.to_owned(), tests::entries(dir))));
     File::open(dir)?.sync_all()
+}
+
+#[cfg(test)]
+thread_local! {
+    /// The directories that this thread has synced, each with its entries at that time.
+    pub(crate) static SYNCED_ENTRIES: std::cell::RefCell<Vec<(std::path::PathBuf, tests::Entries)>> = Default::default();
 }
 
 /// Creates or truncates a file, but not the target of a symbolic link: root may be writing in a user's directory.
@@ -87,8 +95,16 @@ pub(crate) fn parent(path: &Path) -> &Path {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
+    use std::os::unix::fs::DirEntryExt;
+
+    /// The inode of each name.
+    pub(crate) type Entries = std::collections::BTreeMap<std::ffi::OsString, u64>;
+
+    pub(crate) fn entries(dir: &Path) -> Entries {
+        fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| (entry.file_name(), entry.ino())).collect()
+    }
 
     #[test]
     fn replaces_and_reads_back() {

@@ -4,7 +4,7 @@
 //! Records of the log and of snapshots are sequences of bytes to this crate. It knows nothing of the index, of Raft or
 //! of the network.
 //!
-//! Start at [`data_dir`], then [`log`] and [`snapshot`]. `docs/index/storage.md` lists the files.
+//! Start at [`data_dir`], then [`log`] and [`snapshot`]. `docs/contributing/storage.md` lists the files.
 
 #![cfg_attr(test, expect(clippy::panic, reason = "tests may panic"))]
 

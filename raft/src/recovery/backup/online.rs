@@ -14,6 +14,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt};
 use prefixd_index::command::Command;
+use prefixd_index::engine::{EngineState, RegisteredEngine, ReplicaId};
 use prefixd_index::overrides::EngineOverrides;
 use prefixd_index::policy::PolicySet;
 use prefixd_index::restore::{RestoreAction, RestoreStep};
@@ -156,12 +157,14 @@ struct Received {
     is_confirmed: bool,
 }
 
-/// The settings and sizes in a backup, which are collected while it is verified.
+/// The settings, registrations and sizes in a backup, which are collected while it is verified.
 #[derive(Default)]
 struct BackupSummary {
     expiry: Expiry,
     templates: BTreeMap<TemplateId, String>,
     overrides: EngineOverrides,
+    /// The rows of each record of registrations.
+    engines: Vec<Vec<(RegisteredEngine, EngineState)>>,
     /// Memory limit of the index in the backup's cluster.
     max_bytes: Option<NonZeroU64>,
     /// Total size of the hashes of all entries.
@@ -175,6 +178,7 @@ impl BackupSummary {
             SnapshotRecord::Header(header) => self.max_bytes = NonZeroU64::new(header.meta.max_bytes),
             SnapshotRecord::Templates(rows) => self.templates.extend(rows.into_iter().map(|row| (row.id, row.text))),
             SnapshotRecord::EngineOverrides(overrides) => self.overrides = overrides,
+            SnapshotRecord::Engines(rows) => self.engines.push(rows),
             SnapshotRecord::Entries(page) => {
                 self.hash_bytes += page.hashes.iter().map(|hash| hash.len() as u64).sum::<u64>()
             }
@@ -182,7 +186,6 @@ impl BackupSummary {
             | SnapshotRecord::Quotas(_)
             | SnapshotRecord::Sessions(_)
             | SnapshotRecord::Stats(_)
-            | SnapshotRecord::Engines(_)
             | SnapshotRecord::EntryWeights(_)
             | SnapshotRecord::Restore(_) => {}
         }
@@ -319,21 +322,30 @@ impl Restore {
         self.propose_step(RestoreStep { id, number: 0, action: RestoreAction::Begin { previous } })?;
         self.propose_settings(backup)?;
         let has_unexpired_entries = backup.expiry.age().expired_entries < header.entries;
-        let mut number = 1;
+        let mut number = 0;
+        let mut propose = |action| {
+            number += 1;
+            self.propose_step(RestoreStep { id, number, action })
+        };
+        // An engine's entries need its registration, which may come after them in the file.
+        for rows in &backup.engines {
+            let is_current = |id: &ReplicaId| !backup.expiry.is_too_old_for(&id.tenant);
+            let current = rows.iter().filter(|(engine, _)| is_current(&engine.registration.id));
+            propose(RestoreAction::Engines(current.cloned().collect()))?;
+        }
         let mut reader = read_from_start(file).map_err(internal)?;
         while let Some(bytes) = reader.next_record().map_err(internal)? {
-            let record = decode_record(bytes).map_err(internal)?;
-            if let SnapshotRecord::Entries(page) = &record {
-                if !has_unexpired_entries {
-                    continue;
+            match decode_record(bytes).map_err(internal)? {
+                SnapshotRecord::Stats(rows) => propose(RestoreAction::Stats(rows))?,
+                SnapshotRecord::Entries(page) if has_unexpired_entries => {
+                    self.progress.send_modify(|progress| progress.processed_entries += page.hashes.len() as u64);
+                    propose(RestoreAction::Entries(page))?;
                 }
-                self.progress.send_modify(|progress| progress.processed_entries += page.hashes.len() as u64);
+                // The other records are in the summary, or belong to the state that the running cluster keeps.
+                _ => {}
             }
-            let Some(action) = restore_action(record, &backup.expiry) else { continue };
-            self.propose_step(RestoreStep { id, number, action })?;
-            number += 1;
         }
-        self.propose_step(RestoreStep { id, number, action: RestoreAction::End })
+        propose(RestoreAction::End)
     }
 
     /// Commits a step. Fails if another restore has replaced this one.
@@ -365,28 +377,6 @@ impl Restore {
             self.propose(Command::SetEngineOverrides(EngineOverrides { revision: current.revision + 1, rows }))?;
         }
         Ok(())
-    }
-}
-
-/// Returns the action that restores a record, or `None` if the record needs no step of its own.
-fn restore_action(record: SnapshotRecord, expiry: &Expiry) -> Option<RestoreAction> {
-    match record {
-        SnapshotRecord::Engines(mut rows) => {
-            rows.retain(|(engine, _)| !expiry.is_too_old_for(&engine.registration.id.tenant));
-            Some(RestoreAction::Engines(rows))
-        }
-        SnapshotRecord::Stats(rows) => Some(RestoreAction::Stats(rows)),
-        SnapshotRecord::Entries(page) => Some(RestoreAction::Entries(page)),
-        // `Restore::propose_settings` restores these records.
-        SnapshotRecord::Policies(_)
-        | SnapshotRecord::Quotas(_)
-        | SnapshotRecord::Templates(_)
-        | SnapshotRecord::EngineOverrides(_) => None,
-        // The running cluster keeps this part of its state.
-        SnapshotRecord::Header(_)
-        | SnapshotRecord::Sessions(_)
-        | SnapshotRecord::EntryWeights(_)
-        | SnapshotRecord::Restore(_) => None,
     }
 }
 

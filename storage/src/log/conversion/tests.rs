@@ -1,7 +1,9 @@
 use super::*;
+use crate::atomic_file::{SYNCED_ENTRIES, tests::entries};
 use crate::data_dir::{DataDir, DataDirError, move_damaged_files};
 use crate::fixture_tests::{LARGE_BYTES_IN_REDB, check, copy, fixtures};
 use crate::small_disk;
+use std::ffi::OsStr;
 use tempfile::TempDir;
 
 fn old_dir() -> TempDir {
@@ -40,6 +42,20 @@ fn finishes_after_each_step() {
         }
         assert_converts(home.path());
     }
+}
+
+#[test]
+fn each_step_is_durable_before_the_next() {
+    let home = old_dir();
+    let before = entries(home.path());
+    convert_old_log(home.path()).unwrap();
+    let mut steps = Vec::new();
+    for (_, synced) in SYNCED_ENTRIES.take().into_iter().filter(|(dir, _)| dir == home.path()) {
+        let has_changed = |name: &str| synced.get(OsStr::new(name)) != before.get(OsStr::new(name));
+        steps.push([STORE_FILE_NAME, WITNESS_FILE_NAME, OLD_STORE_FILE_NAME].map(has_changed));
+    }
+    steps.dedup();
+    assert_eq!(steps, [[false; 3], [true, false, false], [true, true, false], [true, true, true]]);
 }
 
 #[test]

@@ -124,6 +124,7 @@ fn token_files() {
     let files = [
         "one-token\n",
         "# old and new\nabcdefghijklmnopqrstuvwxyz0123456789\r\n  second.token=  \n",
+        "first-token\rsecond-token\r",
         "token-of-team-a team-a,team-b\ntoken-of-all *\n",
         "Bearer abc.def-ghi",
         "no tenant,\n",

@@ -8,7 +8,7 @@ use prefixd_server::auth::{MAX_TOKEN_BYTES, bearer};
 /// Tests one input.
 pub fn run(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
-    let lines = || text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let lines = || text.split(['\r', '\n']).map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
     let other = shift_characters(data);
     match TokenSet::parse(data) {
         Ok(set) => {

@@ -2,7 +2,7 @@
 //! task that reads it and the tasks of its calls all run there, so that a call wakes no other thread and its
 //! headers, message and trailers leave in one write.
 //!
-//! Code that blocks must not run here. Raft and the connections between nodes run on the main thread, so that clients
+//! Code that blocks must not run here. Raft and the node port run on the main thread, so that clients
 //! can't delay a heartbeat.
 
 use std::io;

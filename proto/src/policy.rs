@@ -1,7 +1,7 @@
 //! Policy documents of the API contract (versions 3 to 7), and their conversion to the policy set of the index.
 //!
 //! Unknown fields, wrong types, numbers that overflow and trailing text are errors. Missing and null fields have the
-//! default of the document's version. docs/index/set-policies.md describes the fields. A policy's *namespace* is
+//! default of the document's version. docs/set-policies.md describes the fields. A policy's *namespace* is
 //! the tenant to which it applies.
 
 use crate::json::shortest_f64;

@@ -85,7 +85,7 @@ pub struct Limits {
     /// this limit, log entries wait for the snapshot.
     pub snapshot_lag_bytes: usize,
     /// Free bytes of the disk below which this node rejects writes. `None`: space for one snapshot and two log records
-    /// (docs/index/storage.md). 0: no reserve.
+    /// (docs/contributing/storage.md). 0: no reserve.
     pub disk_reserve_bytes: Option<u64>,
 }
 

@@ -9,7 +9,7 @@ pub mod admin;
 pub mod api;
 pub mod engines;
 pub mod finding_codes;
-mod hit_counts;
+pub mod hit_counts;
 mod identify;
 mod index_view;
 pub mod journal;

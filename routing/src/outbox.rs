@@ -87,9 +87,14 @@ impl Outbox {
             let sharing_began = self.deferred.sharing_began.notified();
             let delay = if is_recent(*self.deferred.shared_at.lock()) { SHORT_DELAY } else { LONG_DELAY };
             _ = tokio::time::timeout(delay, sharing_began).await;
-            if let Some(updates) = &mut *self.deferred.updates.lock() {
-                self.send(updates);
-            }
+            self.flush();
+        }
+    }
+
+    /// Sends the deferred updates.
+    pub(crate) fn flush(&self) {
+        if let Some(updates) = &mut *self.deferred.updates.lock() {
+            self.send(updates);
         }
     }
 

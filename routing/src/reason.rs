@@ -7,7 +7,7 @@ use tokio::time::Instant;
 /// Length of one period of [`RecentReasons`].
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// Reason for the answer to a request. docs/router/proxy-reference.md explains each one to operators.
+/// Reason for the answer to a request. docs/route-requests.md explains each one to operators.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum Reason {
@@ -97,7 +97,7 @@ impl Reason {
             Self::OutOfMemory => ("The node lacked the memory to queue the request", "add memory, nodes or engines"),
             Self::NoCacheReports => (
                 "No engine of the model reports its cache",
-                "enable the engines' KV cache events (see docs/router/connect-engines.md), and list them in --engines or run their \
+                "enable the engines' KV cache events (see docs/connect-engines.md), and list them in --engines or run their \
                  sidecars",
             ),
             Self::NoEngine => {

@@ -1,4 +1,4 @@
-//! Why a request waits, in prefixd or at an engine. docs/router/inspect-requests.md explains each cause to operators.
+//! Why a request waits, in prefixd or at an engine. docs/inspect-requests.md explains each cause to operators.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

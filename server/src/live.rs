@@ -24,12 +24,18 @@ use prefixd_proto::live::{Heartbeat, IndexUpdate, LookupTotals, Synced};
 use prefixd_proto::{admin, engines};
 use prefixd_raft::Node;
 use prost::{DecodeError, Message};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
 /// Memory for the heartbeats that wait for one peer. It holds about 15,000 of them.
 const OUTBOX_BYTES: usize = 4 << 20;
+/// Frames for one peer that are produced before the node port sends them.
+const READY_FRAMES: usize = 256;
 /// Maximum wait for [`Restore::restored`], which delays the subscriptions and thus the node's readiness.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A starting node updates the cluster time if that differs from the wall clock by more than this.
@@ -211,18 +217,19 @@ pub(crate) struct LiveState {
 
 impl LiveState {
     /// Creates the state and registers it with the node, which serves it through `links` until it is dropped. The node
-    /// isn't ready before it has the state of its peers.
+    /// isn't ready before it has the state of its peers. Their requests are answered on `runtime`.
     pub(crate) fn register(
         index_live: Arc<IndexLiveState>,
         extension: Option<Arc<dyn SharedState>>,
         links: Arc<Links>,
+        runtime: Handle,
     ) -> Arc<Self> {
         let synced = index_live.health.delay_readiness("loading the live state of its peers");
         let state = Arc::new(Self { index_live, extension, synced });
         let weak = Arc::downgrade(&state);
         state.index_live.node.set_subscription_handler(move |requests| {
             let state = weak.upgrade()?;
-            Some(links.serve(&*state, requests))
+            Some(poll_on(&runtime, links.serve(&*state, requests)))
         });
         state
     }
@@ -249,6 +256,18 @@ impl LiveState {
         let extension_frames = extension_frames.unwrap_or_else(|| index_only_frames(stream::pending().boxed()));
         self.index_live.snapshot_and_updates(extension_frames)
     }
+}
+
+/// Returns the same frames, but produces them on another runtime.
+fn poll_on(runtime: &Handle, frames: Frames) -> Frames {
+    let (sender, receiver) = mpsc::channel(READY_FRAMES);
+    runtime.spawn(async move {
+        let mut frames = pin!(frames.take_until(sender.closed()));
+        while let Some(frame) = frames.next().await {
+            _ = sender.send(frame).await;
+        }
+    });
+    ReceiverStream::new(receiver).boxed()
 }
 
 /// True if a frame ends the initial state of a node.

@@ -3,14 +3,14 @@
 //! cluster can't. An interrupted restore is never served.
 
 use prefixd_harness::cluster::{Cluster, hex};
-use prefixd_harness::command_line::prefixd;
+use prefixd_harness::command_line::{ctl, ctl_ok, prefixd};
 use prefixd_harness::durations::Durations;
 use prefixd_harness::options::rounds;
 use prefixd_harness::producer::{Availability, Producer};
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
 use prefixd_proto::engine::report_response::Result as ReportResult;
 use prefixd_proto::engine::{RegisterRequest, ReportRequest};
-use prefixd_proto::inferencecache::{CacheStateUpdate, RegisteredReplica};
+use prefixd_proto::inferencecache::{CacheStateUpdate, PrefixEntry, RegisteredReplica};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -207,4 +207,35 @@ async fn engines_register_again_with_a_restored_cluster() {
     cluster.start().await;
     let answer = connect(&cluster).report(report(2)).await.unwrap();
     assert_eq!(answer.get_ref().result(), ReportResult::NotRegistered, "the backup may lack its evictions");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_running_cluster_restores_the_entries_that_precede_their_registration_in_a_backup() {
+    let [mut old, mut new] = [(); 2].map(|()| Cluster::new(1, &[]));
+    tokio::join!(old.start(), new.start());
+    let mut client = EngineReportsClient::new(prefixd_harness::cluster::channel(&old.nodes[0].host, 9090));
+    let [tenant_id, model_id, replica_id, hash_scheme] = ["t", "m", "r", "s"].map(str::to_owned);
+    let block = PrefixEntry { block_hashes: vec!["block".into()], block_token_counts: vec![16], ..Default::default() };
+    let update = CacheStateUpdate {
+        tenant_id: tenant_id.clone(),
+        model_id: model_id.clone(),
+        replica_id: replica_id.clone(),
+        hash_scheme: hash_scheme.clone(),
+        prefixes: vec![block],
+        ..Default::default()
+    };
+    let replica = Some(RegisteredReplica { replica_id, hash_scheme, ..Default::default() });
+    let registration = RegisterRequest { tenant_id, model_id, replica, new_cache: true, registration_id: 1 };
+    let epoch = client.register(registration).await.unwrap().into_inner().epoch;
+    client.report(ReportRequest { epoch, sequence: 1, update: Some(update), ..Default::default() }).await.unwrap();
+    // The records of these settings and stats come first, and push the registration behind a page of entries.
+    ctl_ok(&old, 0, &["tenant", "set", "t", "--quota=100", "--ttl=3h"]).await;
+    let stats =
+        CacheStateUpdate { stats: Some(Default::default()), prefixes: Vec::new(), ..Producer::new(0).update(0) };
+    old.nodes[0].client().report_cache_state(tokio_stream::once(stats)).await.unwrap();
+    let file = old.root().join("one.pfbk");
+    ctl_ok(&old, 0, &["backup", text(&file)]).await;
+
+    let restored = ctl(&new, 0, &["restore", text(&file), "--yes", "--json"]).await.json();
+    assert_eq!(restored["restored_entries"], 1, "{restored}");
 }

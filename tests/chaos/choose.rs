@@ -2,17 +2,22 @@
 //! owner and the quorum are lost.
 
 use futures::future::join_all;
+use prefixd_client::{Client, ClientConfig};
 use prefixd_harness::cluster::{Cluster, Node, channel};
 use prefixd_harness::http::metric;
+use prefixd_proto::admin::StatusResponse;
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
-use prefixd_proto::engine::{RegisterRequest, ReportRequest};
+use prefixd_proto::engine::{EngineReading, HeartbeatRequest, RankReading, RegisterRequest, ReportRequest};
 use prefixd_proto::gateway::gateway_client::GatewayClient;
 use prefixd_proto::gateway::progress::Event;
 use prefixd_proto::gateway::{ChooseRequest, ChooseResponse, Progress, ReportProgressRequest};
 use prefixd_proto::inferencecache::{CacheStateUpdate, RegisteredReplica};
+use rustix::process::Signal;
 use serde_json::json;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use tokio::task::JoinHandle;
 
 const GRPC_PORT: u16 = 9090;
 const ENGINES: usize = 4;
@@ -25,6 +30,12 @@ static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
 /// Starts three nodes, and registers engines that nobody listens for.
 async fn start(flags_of_first: &[&str]) -> Cluster {
+    start_with_epochs(flags_of_first).await.0
+}
+
+/// Also returns the epoch of each engine.
+async fn start_with_epochs(flags_of_first: &[&str]) -> (Cluster, Vec<u64>) {
+    let mut epochs = Vec::new();
     let mut cluster = Cluster::new(3, &["--replica-timeout=1h"]);
     cluster.nodes[0].flags.extend(flags_of_first.iter().map(ToString::to_string));
     cluster.start().await;
@@ -44,9 +55,10 @@ async fn start(flags_of_first: &[&str]) -> Cluster {
             cluster.wait("a registration", async || client.register(request.clone()).await).await.into_inner().epoch;
         let report = ReportRequest { epoch, sequence: 1, update: Some(update), ..Default::default() };
         cluster.wait("a report", async || client.report(report.clone()).await).await;
+        epochs.push(epoch);
     }
     cluster.assert_digests_equal().await;
-    cluster
+    (cluster, epochs)
 }
 
 /// A request for a turn of a conversation, with a new id.
@@ -119,9 +131,9 @@ async fn wait_for_owner(cluster: &Cluster) -> usize {
     cluster.wait("one owner", attempt).await
 }
 
-/// Waits until the ledger of every node has this number of [long requests](long_request) in flight.
+/// Waits until the ledger of every running node has this number of [long requests](long_request) in flight.
 async fn wait_for_open_requests(cluster: &Cluster, expected: u32) {
-    for node in &cluster.nodes {
+    for node in cluster.nodes.iter().filter(|node| node.is_running()) {
         let attempt = async || {
             let mut tokens = 0.0;
             for engine in 0..ENGINES {
@@ -249,5 +261,190 @@ async fn no_request_fails_while_gateways_the_owner_and_the_quorum_are_killed() {
         is_done.store(true, Ordering::Relaxed);
     };
     tokio::join!(join_all((0..CONVERSATIONS).map(gateway)), faults);
+    cluster.assert_no_panic();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_that_another_node_has_taken_outlasts_the_return_of_its_first_holder() {
+    for is_frozen in [true, false] {
+        let mut cluster = start(&[]).await;
+        let hosts = hosts(&cluster);
+        serve(&hosts, 0, &turn(0, 0)).await;
+        let owner = wait_for_owner(&cluster).await;
+        let (request, other) = (long_request(), hosts[(owner + 1) % 3].clone());
+        choose(&hosts[owner], &request).await.unwrap();
+        report(&hosts[owner], &request, Event::FirstToken).await;
+        wait_for_open_requests(&cluster, 1).await;
+        let (reported, mut reports) = tokio::sync::watch::channel(0);
+        let running = request.clone();
+        let gateway = tokio::spawn(async move {
+            let mut ticks = tokio::time::interval(Duration::from_secs(1));
+            loop {
+                ticks.tick().await;
+                report(&other, &running, Event::Running).await;
+                reported.send_modify(|count| *count += 1);
+            }
+        });
+        let mut wait_for_reports = async |count: u32| {
+            let goal = *reports.borrow() + count;
+            reports.wait_for(|count| *count >= goal).await.unwrap();
+        };
+        if is_frozen {
+            cluster.nodes[owner].pause().await;
+            // Longer than a request lasts without a report.
+            wait_for_reports(23).await;
+            cluster.nodes[owner].signal(Signal::CONT);
+        } else {
+            cluster.nodes[owner].kill();
+            wait_for_reports(3).await;
+            cluster.start().await;
+        }
+        wait_for_reports(4).await;
+        wait_for_open_requests(&cluster, 1).await;
+        gateway.abort();
+        let reported_at = Instant::now();
+        report(&hosts[owner], &request, Event::Completed).await;
+        wait_for_open_requests(&cluster, 0).await;
+        assert!(reported_at.elapsed() < Duration::from_secs(15), "the request has only expired");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_node_names_a_failing_engine_until_it_answers_a_request() {
+    let cluster = start(&[]).await;
+    let host = &cluster.nodes[0].host;
+    serve(&hosts(&cluster), 0, &turn(0, 0)).await;
+    wait_for_owner(&cluster).await;
+    let send = async |event: Event, status| {
+        let request = ChooseRequest { allowed_engines: vec!["engine-2".into()], ..long_request() };
+        choose(host, &request).await.unwrap().engine.unwrap();
+        let progress =
+            vec![Progress { request_id: request.request_id, event: event.into(), status, ..Default::default() }];
+        let request = ReportProgressRequest { tenant_id: "default".into(), progress };
+        GatewayClient::new(channel(host, GRPC_PORT)).report_progress(request).await.unwrap();
+    };
+    let wait_for_all = async |what: &str, meets: fn(&str) -> bool| {
+        for node in 0..3 {
+            let text =
+                |status: &StatusResponse| status.findings.iter().map(|one| one.problem.clone()).collect::<String>();
+            cluster.wait_status(node, what, |status| meets(&text(status))).await;
+        }
+    };
+    for _ in 0..30 {
+        send(Event::Failed, 503).await;
+    }
+    wait_for_all("failing requests", |text| text.contains("requests fail: 30 of")).await;
+    // This takes longer than the engine's ejection.
+    wait_for_all("the end of that finding", |text| !text.contains("requests fail:")).await;
+    wait_for_all("a failing engine", |text| text.contains("engine-2 fails requests (its last 30, and 30 in all)"))
+        .await;
+    send(Event::Completed, 0).await;
+    wait_for_all("the recovery", |text| !text.contains("engine-2")).await;
+}
+
+/// Reports every half second that each engine runs four of its part of the `chosen` requests, and queues the rest. Like a
+/// sidecar, it awaits each heartbeat: counters that seem to fall would turn the queue off.
+async fn report_queues(hosts: Vec<String>, epochs: Vec<u64>, chosen: Arc<AtomicU32>) {
+    let client = Client::new(ClientConfig::new(hosts.iter().map(|host| format!("{host}:{GRPC_PORT}")))).unwrap();
+    for number in 1..=u64::MAX {
+        let requests = chosen.load(Ordering::Relaxed) / ENGINES as u32;
+        let [running_requests, waiting_requests] = [requests.min(4), requests.saturating_sub(4)].map(Some);
+        let rank = RankReading { running_requests, waiting_requests, ..Default::default() };
+        let rank = RankReading { work_counter: Some(number), generated_tokens: Some(number), ..rank };
+        for (engine, epoch) in epochs.iter().enumerate() {
+            let heartbeat = HeartbeatRequest {
+                tenant_id: "default".into(),
+                model_id: "m".into(),
+                replica_id: format!("engine-{engine}"),
+                epoch: *epoch,
+                reading: Some(EngineReading { number, ranks: vec![rank], ..Default::default() }),
+                ..Default::default()
+            };
+            // The next heartbeat replaces one that fails.
+            _ = client.heartbeat(heartbeat).await;
+        }
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+}
+
+/// Starts requests of one gateway, which may wait for this time. `chosen` counts those that have got an engine.
+fn start_waiting(
+    hosts: &[String],
+    count: usize,
+    max_wait: Duration,
+    chosen: &Arc<AtomicU32>,
+) -> Vec<JoinHandle<prefixd_client::ChosenRequest>> {
+    let config = ClientConfig::new(hosts.iter().map(|host| format!("{host}:{GRPC_PORT}")));
+    let client =
+        Client::new(ClientConfig { max_wait, lookup_deadline: Some(Duration::from_secs(10)), ..config }).unwrap();
+    let start = |_| {
+        let (client, chosen) = (client.clone(), Arc::clone(chosen));
+        tokio::spawn(async move {
+            let request = client.choose(ChooseRequest { client: "batch".into(), ..long_request() }).await;
+            chosen.fetch_add(1, Ordering::Relaxed);
+            request
+        })
+    };
+    (0..count).map(start).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waiting_requests_get_one_engine_each_while_a_gateway_the_owner_and_the_quorum_are_killed() {
+    const PER_GATEWAY: usize = 70;
+    const MAX_WAIT: Duration = Duration::from_secs(25);
+    let (cluster, epochs) = start_with_epochs(&[]).await;
+    let hosts = hosts(&cluster);
+    let at_engines = Arc::<AtomicU32>::default();
+    let heartbeats = tokio::spawn(report_queues(hosts.clone(), epochs, Arc::clone(&at_engines)));
+    serve(&hosts, 0, &turn(0, 0)).await;
+    let owner = wait_for_owner(&cluster).await;
+
+    let mut requests = Vec::new();
+    let count_waiting = async || {
+        let running = cluster.nodes.iter().filter(|node| node.is_running());
+        let waiting = running.map(|node| metric(node, "prefixd_admission_waiting_requests"));
+        join_all(waiting).await.iter().sum::<f64>() as usize
+    };
+    // The engines take some of the requests, so gateways are added until enough of them wait.
+    let mut fill_queue = async || {
+        let attempt = async || {
+            let waiting = count_waiting().await;
+            if waiting >= 200 {
+                return Ok(waiting);
+            }
+            if requests.iter().filter(|request: &&JoinHandle<_>| !request.is_finished()).count() <= waiting {
+                requests.extend(start_waiting(&hosts, PER_GATEWAY, MAX_WAIT, &at_engines));
+            }
+            Err(format!("{waiting} requests wait"))
+        };
+        cluster.wait("the queue", attempt).await
+    };
+    let before = fill_queue().await;
+    let killed_gateway = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let _never_answered = {
+        let _runtime = killed_gateway.enter();
+        start_waiting(&hosts, PER_GATEWAY, MAX_WAIT, &at_engines)
+    };
+    let has_grown = async || (count_waiting().await > before).then_some(()).ok_or("the queue is no longer");
+    cluster.wait("the requests of one more gateway", has_grown).await;
+    killed_gateway.shutdown_background();
+    let [second, last] = [1, 2].map(|offset| (owner + offset) % 3);
+    cluster.nodes[owner].kill();
+    fill_queue().await;
+    cluster.nodes[second].kill();
+
+    let chosen = Vec::from_iter(join_all(requests).await.into_iter().map(Result::unwrap));
+    for request in &chosen {
+        assert!(request.engine().is_some() && !request.reason().starts_with("fallback"), "{}", request.reason());
+        assert!(request.wait().time < MAX_WAIT + Duration::from_secs(10), "{:?}", request.wait());
+    }
+    // The last node holds each request once, also those that the others have chosen for.
+    wait_for_open_requests(&cluster, chosen.len() as u32).await;
+    let reported_at = Instant::now();
+    chosen.into_iter().for_each(prefixd_client::ChosenRequest::complete);
+    wait_for_open_requests(&cluster, 0).await;
+    assert!(reported_at.elapsed() < Duration::from_secs(15), "the requests have only expired");
+    assert_eq!(metric(&cluster.nodes[last], "prefixd_admission_waiting_requests").await, 0.0);
+    heartbeats.abort();
     cluster.assert_no_panic();
 }

@@ -1,4 +1,4 @@
-//! The steps of docs/router/measure-the-gain.md: simple policies, a recorded trace, and comparisons that lose
+//! The steps of docs/measure-the-gain.md: simple policies, a recorded trace, and comparisons that lose
 //! their command, a node or their engines.
 
 use crate::operator::fleet::{Clients, ENGINE_KEY, State, set_state, start_engine};

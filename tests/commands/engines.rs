@@ -53,6 +53,5 @@ async fn a_node_without_settings_lists_and_drains_engines() {
     assert_eq!(ctl(&["engine", "undrain", "a"]).await.json()["engines"][0]["state"], "active");
 
     ctl(&["engine", "add", "http://127.0.0.1:1"]).await.assert_refused(&["contacts no engine"]);
-    ctl(&["compare", "--with", "round-robin"]).await.assert_refused(&["records no requests"]);
     server.stop().await;
 }

@@ -1,6 +1,6 @@
 //! The one exception to "never worse": a prefill engine freezes with a long prompt. The proxy can't distinguish this
 //! from a prefill that blocks the health checks, and waits for longer than the clients of a round do. The requests on
-//! that engine must be retried within the time in docs/router/separate-prefill.md, and then be answered.
+//! that engine must be retried within the time in docs/contributing/proxy-design.md, and then be answered.
 
 use super::fleet::Engine;
 use super::plan::{PREFILL_RATE, Plan};

@@ -62,7 +62,8 @@ impl Site {
         }
         site.send(2, 14);
         site.send(3, 14);
-        sleep(SECOND).await;
+        // Without KV events, only the first seconds of these prompts count as queued.
+        sleep(SECOND / 4).await;
         let held = [site.send(4, 3), site.send(5, 3)];
         sleep(SECOND / 2).await;
         (site, held)

@@ -87,7 +87,7 @@ const RIGHTS: &[(&str, Caller)] = &[
     ("/probe", HttpToken("controller")),
     ("/explain", HttpToken("controller")),
     ("/overview", HttpToken("controller")),
-    ("/requests/{id}", HttpToken("controller")),
+    ("/requests", HttpToken("controller")),
     ("/", Anybody),
     ("/page.css", Anybody),
     ("/page.js", Anybody),

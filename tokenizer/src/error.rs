@@ -38,6 +38,8 @@ pub(super) enum FileError {
     TooDeep,
     #[error("the cache has neither the revision in refs/main nor exactly one revision")]
     UnknownRevision,
+    #[error("the node has too little memory to load it: raise its memory limit")]
+    TooLittleMemory,
 }
 
 /// A text can't be turned into the token ids that the engine would compute.

@@ -4,7 +4,7 @@
 use crate::chat_template::ChatTemplate;
 use crate::error::FileError;
 use crate::jinja::Clock;
-use crate::model_files::{DEFAULT_TEMPLATE, ModelFiles, TOOL_USE_TEMPLATE};
+use crate::model_files::{self, DEFAULT_TEMPLATE, ModelFiles, TOKENIZER, TOOL_USE_TEMPLATE};
 use crate::tokenizer_file;
 use crate::{Chat, LoadError, RenderError};
 use std::fmt;
@@ -20,6 +20,7 @@ const MAX_WORD_BYTES: usize = 1 << 20;
 /// Tokenizer and chat template of a model, in memory.
 pub struct LocalModel {
     tokenizer: Tokenizer,
+    digest: u64,
     /// False if an added token depends on the characters around it, so that [`Self::pieces`] can't split texts.
     has_independent_pieces: bool,
     template: Option<ChatTemplate>,
@@ -35,7 +36,8 @@ impl fmt::Debug for LocalModel {
 impl LocalModel {
     /// Loads the files of a folder.
     pub(super) fn load(folder: &Path, clock: Clock) -> Result<Self, LoadError> {
-        let path = folder.join("tokenizer.json");
+        let digest = model_files::digest(folder)?;
+        let path = folder.join(TOKENIZER);
         let tokenizer =
             tokenizer_file::load(&path).map_err(|error| LoadError::new(&path, FileError::Tokenizer(error)))?;
         let has_independent_pieces =
@@ -46,7 +48,12 @@ impl LocalModel {
         if let (Some(template), Some(with_tools)) = (&mut template, &mut template_with_tools) {
             template.align_with(with_tools);
         }
-        Ok(Self { tokenizer, has_independent_pieces, template, template_with_tools })
+        Ok(Self { tokenizer, digest, has_independent_pieces, template, template_with_tools })
+    }
+
+    /// Returns a hash of the model's files, which is the same on all nodes that have equal files.
+    pub fn digest(&self) -> u64 {
+        self.digest
     }
 
     /// Returns the token ids of a chat.

@@ -2,6 +2,7 @@
 
 use crate::error::FileError;
 use crate::jinja::Clock;
+use crate::model_files::{self, TOKENIZER};
 use crate::{LoadError, LocalModel, MemoryNeeds};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -19,7 +20,19 @@ const HUB_PREFIX: &str = "models--";
 /// Hugging Face Hub, a model has its name on the Hub.
 #[derive(Clone, Debug, Default)]
 pub struct LocalModels {
-    models: BTreeMap<String, Arc<LocalModel>>,
+    entries: BTreeMap<String, Entry>,
+}
+
+/// The state of one model's folder.
+#[derive(Clone, Debug, Default)]
+struct Entry {
+    /// The [`model_files::stamp`] of the files that were last read; `None` if they are to be read again.
+    stamp: Option<u64>,
+    /// The latest version that could be loaded, and its memory.
+    model: Option<Arc<LocalModel>>,
+    resident_bytes: u64,
+    /// Why the latest files couldn't be loaded.
+    error: Option<String>,
 }
 
 impl LocalModels {
@@ -28,31 +41,73 @@ impl LocalModels {
     /// # Errors
     /// No model can be loaded. The error is that of the first folder that was skipped.
     pub fn load(dir: &Path) -> Result<(Self, Vec<LoadError>), LoadError> {
-        Self::load_with_clock(dir, || chrono::Local::now().naive_local())
+        Self::load_with_clock(dir, local_time)
     }
 
     pub(super) fn load_with_clock(dir: &Path, clock: Clock) -> Result<(Self, Vec<LoadError>), LoadError> {
-        let mut by_path: HashMap<PathBuf, Arc<LocalModel>> = HashMap::new();
-        let mut load = |found: Found| -> Result<(String, Arc<LocalModel>), LoadError> {
-            let model = match by_path.get(&found.real_folder) {
-                Some(model) => Arc::clone(model),
-                None => Arc::new(LocalModel::load(&found.folder, clock)?),
-            };
-            by_path.insert(found.real_folder, Arc::clone(&model));
-            Ok((found.name, model))
-        };
-        let mut models = BTreeMap::new();
-        let mut skipped = Vec::new();
-        for found in Search::run(dir)? {
-            match found.and_then(&mut load) {
-                Ok((name, model)) => _ = models.insert(name, model),
-                Err(error) => skipped.push(error),
-            }
-        }
-        if models.is_empty() {
+        Self::default().update(dir, clock, |_| true)
+    }
+
+    /// Like [`LocalModels::load`], but reads only the models whose files have changed. A model keeps its version if the
+    /// new one is invalid, or unless it `fits`. That function gets the memory of all models with the new one, and the
+    /// peak of the new one alone.
+    ///
+    /// # Errors
+    /// The folder has no model any longer.
+    pub fn reload(&self, dir: &Path, fits: impl Fn(MemoryNeeds) -> bool) -> Result<Self, LoadError> {
+        Ok(self.update(dir, local_time, fits)?.0)
+    }
+
+    fn update(
+        &self,
+        dir: &Path,
+        clock: Clock,
+        fits: impl Fn(MemoryNeeds) -> bool,
+    ) -> Result<(Self, Vec<LoadError>), LoadError> {
+        let all = Search::run(dir)?;
+        let mut models = self.clone();
+        models.entries.retain(|name, _| all.iter().flatten().any(|found| found.name == *name));
+        let updated = all.into_iter().map(|found| models.update_model(found?, clock, &fits));
+        let skipped: Vec<_> = updated.filter_map(Result::err).collect();
+        if models.names().next().is_none() {
             return Err(skipped.into_iter().next().unwrap_or_else(|| LoadError::new(dir, FileError::NoModel)));
         }
-        Ok((Self { models }, skipped))
+        Ok((models, skipped))
+    }
+
+    fn update_model(
+        &mut self,
+        found: Found,
+        clock: Clock,
+        fits: impl Fn(MemoryNeeds) -> bool,
+    ) -> Result<(), LoadError> {
+        let stamp = Some(model_files::stamp(&found.real_folder));
+        // The files are unchanged, or have been read under another name.
+        if let Some(known) = self.entries.values().find(|entry| entry.stamp == stamp).cloned() {
+            let entry = self.entries.entry(found.name).or_default();
+            if entry.stamp != stamp {
+                *entry = known;
+            }
+            return Ok(());
+        }
+        let others = self.entries.iter().filter(|(name, _)| **name != found.name);
+        let by_model: HashMap<_, _> =
+            others.filter_map(|(_, entry)| Some((Arc::as_ptr(entry.model.as_ref()?), entry.resident_bytes))).collect();
+        let mut needs = MemoryNeeds::default();
+        // The next step reports a file that can't be read.
+        _ = needs.add_file(&found.folder.join(TOKENIZER));
+        let has_room =
+            fits(MemoryNeeds { resident_bytes: needs.resident_bytes + by_model.values().sum::<u64>(), ..needs });
+        let loaded = match has_room {
+            true => LocalModel::load(&found.folder, clock),
+            false => Err(LoadError::new(&found.folder, FileError::TooLittleMemory)),
+        };
+        let entry = self.entries.entry(found.name).or_default();
+        entry.stamp = stamp.filter(|_| has_room);
+        entry.error = loaded.as_ref().err().map(ToString::to_string);
+        entry.model = Some(Arc::new(loaded?));
+        entry.resident_bytes = needs.resident_bytes;
+        Ok(())
     }
 
     /// Estimates the memory of the models of a folder, without loading them. What can't be read needs none, and is
@@ -62,7 +117,7 @@ impl LocalModels {
         let mut seen = HashSet::new();
         for found in Search::run(dir).unwrap_or_default().into_iter().flatten() {
             if seen.insert(found.real_folder) {
-                _ = needs.add_file(&found.folder.join("tokenizer.json"));
+                _ = needs.add_file(&found.folder.join(TOKENIZER));
             }
         }
         needs
@@ -70,13 +125,22 @@ impl LocalModels {
 
     /// Returns the model with this name. The name may be untrusted, since it is never used as a path.
     pub fn get(&self, model: &str) -> Option<&Arc<LocalModel>> {
-        self.models.get(model)
+        self.entries.get(model)?.model.as_ref()
     }
 
     /// Names of the models, sorted.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.models.keys().map(String::as_str)
+        self.entries.iter().filter(|(_, entry)| entry.model.is_some()).map(|(name, _)| name.as_str())
     }
+
+    /// Names of the models whose latest files couldn't be loaded, each with the reason.
+    pub fn errors(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.entries.iter().filter_map(|(name, entry)| Some((name.as_str(), entry.error.as_deref()?)))
+    }
+}
+
+fn local_time() -> chrono::NaiveDateTime {
+    chrono::Local::now().naive_local()
 }
 
 /// The folder of a model.
@@ -100,7 +164,7 @@ impl Search {
     /// Adds the models below `parent`. Their names begin with `prefix`, which contains `slashes` slashes.
     fn add_folders(&mut self, parent: &Path, prefix: &str, slashes: usize) -> Result<(), LoadError> {
         let folders = list_folders(parent).map_err(|error| LoadError::new(parent, error))?;
-        let has_tokenizer = parent.join("tokenizer.json").exists();
+        let has_tokenizer = parent.join(TOKENIZER).exists();
         if has_tokenizer {
             self.0.push(Err(LoadError::new(parent, FileError::UnnamedModel)));
         } else if folders.is_empty() {
@@ -108,7 +172,7 @@ impl Search {
         }
         for (folder_name, folder) in folders {
             let name = format!("{prefix}{folder_name}");
-            let added = if folder.join("tokenizer.json").exists() {
+            let added = if folder.join(TOKENIZER).exists() {
                 self.add_model(name, &folder)
             } else if let Some(hub_name) = folder_name.strip_prefix(HUB_PREFIX) {
                 self.add_from_hub_cache(hub_name.replace("--", "/"), &folder)
@@ -131,7 +195,7 @@ impl Search {
             revisions.retain(|(revision, _)| revision == main.trim());
         }
         let [(_, revision)] = &revisions[..] else { return Err(LoadError::new(folder, FileError::UnknownRevision)) };
-        if !revision.join("tokenizer.json").exists() {
+        if !revision.join(TOKENIZER).exists() {
             return Err(LoadError::new(revision, FileError::NoModel));
         }
         self.add_model(name, revision)

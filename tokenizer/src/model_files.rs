@@ -1,11 +1,14 @@
-//! Files of a model's folder, apart from the tokenizer: chat templates and special tokens.
+//! Files of a model's folder: their version, and the chat templates and special tokens in them.
 
 use crate::LoadError;
 use prefixd_net::read_text;
 use serde_json::Value;
 use std::collections::HashMap;
+use std::hash::BuildHasher;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{fs::File, io};
+use xxhash_rust::xxh3::{Xxh3DefaultBuilder, xxh3_64_with_seed};
 
 /// Name of the template for requests with tools. Without it, the default template renders them.
 pub(super) const TOOL_USE_TEMPLATE: &str = "tool_use";
@@ -13,6 +16,15 @@ pub(super) const TOOL_USE_TEMPLATE: &str = "tool_use";
 pub(super) const DEFAULT_TEMPLATE: &str = "default";
 /// Maximum size of a file of a model.
 const MAX_FILE_BYTES: usize = 1 << 30;
+
+pub(super) const TOKENIZER: &str = "tokenizer.json";
+const CONFIG: &str = "tokenizer_config.json";
+const TOKENS_MAP: &str = "special_tokens_map.json";
+const TEMPLATE: &str = "chat_template.jinja";
+const TEMPLATE_WITH_TOOLS: &str = "additional_chat_templates/tool_use.jinja";
+const TEMPLATE_CONFIG: &str = "chat_template.json";
+/// All files that a model is loaded from.
+const ALL_FILES: [&str; 6] = [TOKENIZER, CONFIG, TOKENS_MAP, TEMPLATE, TEMPLATE_WITH_TOOLS, TEMPLATE_CONFIG];
 
 /// Chat templates and special tokens of a model.
 #[derive(Debug, Default)]
@@ -34,20 +46,20 @@ impl ModelFiles {
     /// Reads the files of a folder. Each may be missing. If several define the same name, the first one wins.
     pub(super) fn read(folder: &Path) -> Result<Self, LoadError> {
         let mut files = Self::default();
-        files.add_template_file(DEFAULT_TEMPLATE, &folder.join("chat_template.jinja"))?;
-        files.add_template_file(TOOL_USE_TEMPLATE, &folder.join("additional_chat_templates/tool_use.jinja"))?;
-        let config = read_json(&folder.join("tokenizer_config.json"))?.unwrap_or_default();
+        files.add_template_file(DEFAULT_TEMPLATE, &folder.join(TEMPLATE))?;
+        files.add_template_file(TOOL_USE_TEMPLATE, &folder.join(TEMPLATE_WITH_TOOLS))?;
+        let config = read_json(&folder.join(CONFIG))?.unwrap_or_default();
         files.add_templates(&config);
         // transformers prefers this older file, unless the configuration lists the added tokens.
         if config.get("added_tokens_decoder").is_none()
-            && let Some(map) = read_json(&folder.join("special_tokens_map.json"))?
+            && let Some(map) = read_json(&folder.join(TOKENS_MAP))?
         {
             files.add_special_tokens(&map);
             files.add_special_tokens(&map["extra_special_tokens"]);
         }
         files.add_special_tokens(&config);
         files.add_special_tokens(&config["extra_special_tokens"]);
-        if let Some(config) = read_json(&folder.join("chat_template.json"))? {
+        if let Some(config) = read_json(&folder.join(TEMPLATE_CONFIG))? {
             files.add_templates(&config);
         }
         Ok(files)
@@ -94,6 +106,24 @@ impl ModelFiles {
             }
         }
     }
+}
+
+/// Returns a number that changes when a file of a model is written or replaced. It reads no file.
+pub(super) fn stamp(folder: &Path) -> u64 {
+    let versions = ALL_FILES.map(|name| {
+        let file = folder.join(name).metadata().ok()?;
+        Some((file.ino(), file.len(), file.mtime(), file.mtime_nsec(), file.ctime(), file.ctime_nsec()))
+    });
+    Xxh3DefaultBuilder.hash_one((folder, versions))
+}
+
+/// Returns a hash of the contents of a model's files.
+pub(super) fn digest(folder: &Path) -> Result<u64, LoadError> {
+    let mut digest = 0;
+    for name in ALL_FILES {
+        digest = xxh3_64_with_seed(read(&folder.join(name))?.unwrap_or_default().as_bytes(), digest);
+    }
+    Ok(digest)
 }
 
 /// Reads a file of a model.

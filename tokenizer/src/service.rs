@@ -1,6 +1,7 @@
 //! The tokenizers of a node, with the threads and the limits that all their users share.
 
 use crate::{Chat, LocalModel, LocalModels, RenderError, TextWorkers};
+use arc_swap::ArcSwap;
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,7 +44,7 @@ pub enum TokenizeError {
 /// The models of a node and the threads that tokenize. A node has one such value, so that lookups, prompt templates and
 /// routed requests share one set of limits.
 pub struct Tokenizers {
-    models: LocalModels,
+    models: ArcSwap<LocalModels>,
     limits: TokenLimits,
     workers: TextWorkers,
 }
@@ -51,17 +52,22 @@ pub struct Tokenizers {
 impl Tokenizers {
     /// Creates the tokenizers. Threads start only when there is work.
     pub fn new(models: LocalModels, limits: TokenLimits) -> Self {
-        Self { models, limits, workers: TextWorkers::new(limits.max_concurrent) }
+        Self { models: ArcSwap::from_pointee(models), limits, workers: TextWorkers::new(limits.max_concurrent) }
     }
 
-    /// Returns true if any model is loaded.
-    pub fn has_models(&self) -> bool {
-        self.models.names().next().is_some()
+    /// Returns the current models.
+    pub fn models(&self) -> Arc<LocalModels> {
+        self.models.load_full()
+    }
+
+    /// Replaces the models. Texts in progress keep theirs.
+    pub fn set_models(&self, models: LocalModels) {
+        self.models.store(Arc::new(models));
     }
 
     /// Returns the model with this name. Its methods block, so call them only on the [`Self::workers`].
-    pub fn model(&self, name: &str) -> Option<&Arc<LocalModel>> {
-        self.models.get(name)
+    pub fn model(&self, name: &str) -> Option<Arc<LocalModel>> {
+        self.models.load().get(name).cloned()
     }
 
     /// Threads that tokenize. Other work on texts shares them.
@@ -115,7 +121,7 @@ impl Tokenizers {
         deadline: Instant,
         tokenize: fn(&LocalModel, &str) -> Result<Vec<u32>, RenderError>,
     ) -> Result<Vec<u32>, TokenizeError> {
-        let model = Arc::clone(self.model(model).ok_or(TokenizeError::UnknownModel)?);
+        let model = self.model(model).ok_or(TokenizeError::UnknownModel)?;
         if text.len() > self.limits.max_bytes {
             return Err(TokenizeError::TooLong);
         }

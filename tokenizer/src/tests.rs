@@ -252,3 +252,23 @@ fn a_vocabulary_may_lack_bytes() {
     // The engine's tokenizer drops such a byte too.
     assert_eq!((encode("aba"), encode("abc")), (Some(vec![2, 0]), Some(vec![2])));
 }
+
+#[test]
+fn a_reload_reads_only_changed_models_within_the_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    for name in ["kept", "removed"] {
+        prefixd_test_support::model::write_model(&dir.path().join(name));
+    }
+    let (first, _) = LocalModels::load(dir.path()).unwrap();
+    std::fs::remove_dir_all(dir.path().join("removed")).unwrap();
+    prefixd_test_support::model::write_model(&dir.path().join("new"));
+
+    let refused = first.reload(dir.path(), |_| false).unwrap();
+    assert_eq!(Vec::from_iter(refused.names()), ["kept"]);
+    assert!(refused.errors().any(|(name, error)| name == "new" && error.contains("memory")));
+    let one_model = LocalModels::memory_needs(dir.path()).resident_bytes / 2;
+    let second = refused.reload(dir.path(), |needs| needs.resident_bytes == 2 * one_model).unwrap();
+    assert_eq!((Vec::from_iter(second.names()), second.errors().count()), (vec!["kept", "new"], 0));
+    assert!(std::sync::Arc::ptr_eq(first.get("kept").unwrap(), second.get("kept").unwrap()));
+    assert_eq!(second.get("kept").unwrap().digest(), second.get("new").unwrap().digest());
+}

@@ -12,8 +12,10 @@ use std::sync::Arc;
 use std::thread::available_parallelism;
 use tokio::sync::{Notify, Semaphore};
 
-/// Maximum number of threads. Each can need 100 MB for a text.
+/// Maximum number of threads for one tenant. Each can need 100 MB for a text.
 const MAX_THREADS: usize = 8;
+/// Threads beyond those of one tenant. A text can't be interrupted, so the other tenants need a thread of their own.
+const SPARE_THREADS: usize = 1;
 
 /// Limits the work on texts, and shares it between tenants. Clones share the limits.
 #[derive(Clone, Debug)]
@@ -23,6 +25,7 @@ pub struct TextWorkers(Arc<Shared>);
 struct Shared {
     /// One permit for each thread.
     thread_permits: Arc<Semaphore>,
+    /// Number of threads that one tenant may use.
     thread_count: usize,
     /// Maximum number of slots of all tenants.
     max_slots: usize,
@@ -35,7 +38,7 @@ struct Shared {
 struct Admitted {
     /// Number of slots by tenant.
     slots: CallerUsage<Arc<str>>,
-    /// A semaphore for each tenant, with one permit per thread. A text needs such a permit before it may queue for a
+    /// A semaphore for each tenant, with `thread_count` permits. A text needs such a permit before it may queue for a
     /// thread, so that no tenant starves the others.
     queue_permits: HashMap<Arc<str>, Arc<Semaphore>>,
 }
@@ -50,7 +53,7 @@ pub struct Slot {
 }
 
 impl TextWorkers {
-    /// Creates workers for at most `max_slots` at a time. They leave one core to Raft and the ports.
+    /// Creates workers for at most `max_slots` at a time. One tenant leaves one core to Raft and the ports.
     pub(crate) fn new(max_slots: usize) -> Self {
         let cores = available_parallelism().map_or(1, usize::from);
         Self::with_threads(max_slots, cores.saturating_sub(1).clamp(1, MAX_THREADS))
@@ -58,7 +61,7 @@ impl TextWorkers {
 
     pub(crate) fn with_threads(max_slots: usize, thread_count: usize) -> Self {
         Self(Arc::new(Shared {
-            thread_permits: Arc::new(Semaphore::new(thread_count)),
+            thread_permits: Arc::new(Semaphore::new(thread_count + SPARE_THREADS)),
             thread_count,
             max_slots,
             admitted: Mutex::default(),
@@ -82,7 +85,7 @@ impl TextWorkers {
 
     /// True if a further text would not wait for a thread.
     pub fn has_idle_thread(&self) -> bool {
-        self.0.thread_permits.available_permits() > 0
+        self.0.thread_permits.available_permits() > SPARE_THREADS
     }
 
     /// Waits until a text is admitted. The caller must limit the wait.
@@ -134,19 +137,18 @@ mod tests {
     #[tokio::test]
     async fn a_tenant_neither_takes_all_slots_nor_delays_others() {
         let workers = TextWorkers::with_threads(8, 1);
-        let order = Arc::new(Mutex::new(String::new()));
-        let slots: Vec<_> =
-            "aaaaaaaab".chars().filter_map(|name| Some((name, workers.admit(&name.to_string())?))).collect();
-        let only_thread = Arc::clone(&workers.0.thread_permits).acquire_owned().await;
-        let mut all = Box::pin(join_all(slots.into_iter().map(|(name, slot)| {
-            let order = Arc::clone(&order);
-            slot.run(move || order.lock().push(name))
+        let slots: Vec<_> = (0..8).filter_map(|_| workers.admit("a")).collect();
+        assert_eq!(slots.len(), 4);
+        let gate = Arc::new(Semaphore::new(0));
+        let mut long_texts = Box::pin(join_all(slots.into_iter().map(|slot| {
+            let gate = Arc::clone(&gate);
+            slot.run(move || futures::executor::block_on(gate.acquire()).is_ok())
         })));
-        assert!(futures::poll!(&mut all).is_pending());
-        drop(only_thread);
-        all.await;
-        // Tenant a got half of the slots, and only one of its texts could queue ahead of b.
-        assert_eq!(*order.lock(), "abaaa");
+        assert!(futures::poll!(&mut long_texts).is_pending());
+        let other = workers.admit("b").unwrap().run(|| "done");
+        let result = tokio::time::timeout(std::time::Duration::from_secs(20), other).await;
+        gate.close();
+        assert_eq!(result, Ok(Some("done")));
     }
 
     #[tokio::test]

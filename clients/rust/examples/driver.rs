@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::num::NonZeroUsize;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
@@ -43,6 +44,7 @@ enum Operation {
     Choose(Choose),
     StartChoose(Choose),
     Interrupt,
+    Wait,
     FirstToken,
     Retry { status: u16 },
     Fail { status: u16 },
@@ -57,11 +59,14 @@ struct Choose {
     engines: Option<Vec<String>>,
     #[serde(default)]
     exclude: Vec<String>,
+    max_wait_ms: Option<u32>,
 }
 
 struct Driver {
     settings: Settings,
     client: Client,
+    /// The reasons of all updates about waits.
+    wait_reasons: Arc<Mutex<Vec<String>>>,
     reporters: BTreeMap<String, EngineReporter>,
     events: Option<ClientStream<pb::StreamEventsRequest>>,
     /// Open requests. Operations apply to the last one.
@@ -78,6 +83,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let mut driver = Driver {
         settings,
         client,
+        wait_reasons: Arc::default(),
         reporters: BTreeMap::new(),
         events: None,
         requests: Vec::new(),
@@ -161,6 +167,12 @@ impl Driver {
                 self.background_choice.take().ok_or("there is no choice")?.abort();
                 Ok(json!({"ok": true}))
             }
+            Operation::Wait => {
+                let waited_ms = self.request()?.wait().time.as_millis();
+                Ok(
+                    json!({"waited_ms": waited_ms, "reasons": *self.wait_reasons.lock().unwrap_or_else(PoisonError::into_inner)}),
+                )
+            }
             Operation::FirstToken => {
                 self.request()?.first_token();
                 Ok(json!({"ok": true}))
@@ -175,7 +187,13 @@ impl Driver {
                 Ok(json!({"ok": true}))
             }
             Operation::Complete => {
-                self.requests.pop().ok_or("there is no request")?.complete();
+                let mut request = self.requests.pop().ok_or("there is no request")?;
+                request.set_usage(prefixd_client::Usage {
+                    prompt_tokens: 48,
+                    cached_tokens: Some(16),
+                    output_tokens: Some(8),
+                });
+                request.complete();
                 Ok(json!({"ok": true}))
             }
             Operation::Cancel => {
@@ -186,13 +204,21 @@ impl Driver {
     }
 
     fn choose(&self, choose: Choose) -> impl Future<Output = ChosenRequest> + use<> {
-        let Choose { path, body, engines, exclude: excluded_engines } = choose;
+        let Choose { path, body, engines, exclude: excluded_engines, max_wait_ms } = choose;
         let (client, tenant_id) = (self.client.clone(), self.settings.tenant.clone());
-        let request = ChooseRequest { tenant_id, path, body: body.into(), excluded_engines, ..Default::default() };
+        let reasons = Arc::clone(&self.wait_reasons);
+        let request =
+            ChooseRequest { tenant_id, path, body: body.into(), excluded_engines, max_wait_ms, ..Default::default() };
         async move {
             match engines {
                 Some(engines) => client.choose_among(request, engines).await,
-                None => client.choose(request).await,
+                None => {
+                    client
+                        .choose_with_updates(request, |wait| {
+                            reasons.lock().unwrap_or_else(PoisonError::into_inner).push(wait.reason.clone())
+                        })
+                        .await
+                }
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Decides which nodes a call tries, and when. It does no IO. The rules are in `docs/index/client-failover.md`.
+//! Decides which nodes a call tries, and when. It does no IO. The rules are in `docs/contributing/client-failover.md`.
 //!
 //! A call tries the nodes in *rounds*. It starts the next attempt when a node fails, gives a stale answer, or is silent
 //! for the current delay. Nodes are identified by their ids.

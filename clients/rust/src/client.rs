@@ -5,7 +5,8 @@ mod choose_call;
 mod engine_reports;
 mod streams;
 
-pub use choose::ChosenRequest;
+pub use choose::{ChosenRequest, Usage};
+pub use choose_call::Wait;
 pub use streams::ClientStream;
 
 use crate::attempts::Attempts;
@@ -14,6 +15,7 @@ use crate::failures::Failures;
 use crate::fallback::Fallback;
 use crate::health::CallKind;
 use crate::nodes::{Node, NodeSet};
+use crate::progress::ProgressQueue;
 use crate::{ClientConfig, Error, retry};
 use futures::stream::FuturesUnordered;
 use prefixd_api::call_failure::{self, CallFailure};
@@ -33,6 +35,7 @@ pub struct Client {
     inner: Arc<NodeSet>,
     fallback: Arc<Fallback>,
     failures: Arc<Failures>,
+    progress: Arc<ProgressQueue>,
 }
 
 /// Response of a node.
@@ -57,7 +60,12 @@ impl Client {
     /// # Errors
     /// [`Error::NoEndpoints`], [`Error::BadEndpoint`] and [`Error::NoRuntime`].
     pub fn new(config: ClientConfig) -> Result<Self, Error> {
-        Ok(Self { inner: Arc::new(NodeSet::new(config)?), fallback: Arc::default(), failures: Arc::default() })
+        Ok(Self {
+            inner: Arc::new(NodeSet::new(config)?),
+            fallback: Arc::default(),
+            failures: Arc::default(),
+            progress: Arc::default(),
+        })
     }
 
     /// Takes over the addresses that another client has resolved, in case the names no longer resolve. Use this

@@ -5,6 +5,8 @@ use std::time::Duration;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
 const LOOKUP_DEADLINE: Duration = Duration::from_millis(500);
+/// Load balancers commonly close a connection that is silent for a minute.
+const MAX_WAIT: Duration = Duration::from_secs(50);
 const READ_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Configuration of a [`Client`](crate::Client).
@@ -19,6 +21,9 @@ pub struct ClientConfig {
     /// Timeout of `choose` and `lookup` with all attempts. `None` stands for 0.5 s, or for `read_deadline` if that
     /// differs from its default.
     pub lookup_deadline: Option<Duration>,
+    /// Longest time for which a request of `choose` waits in the queue, unless it has `max_wait_ms`. Zero turns waiting
+    /// off.
+    pub max_wait: Duration,
     /// Timeout of another read (`cache_state`, `heartbeat`) with all attempts.
     pub read_deadline: Duration,
     /// Timeout of a write (`report`, `publish`, `register`, `report_changes`) with all attempts.
@@ -56,6 +61,7 @@ impl ClientConfig {
             endpoints: endpoints.into_iter().map(|endpoint| endpoint.into().trim().to_owned()).collect(),
             expands_names: true,
             lookup_deadline: None,
+            max_wait: MAX_WAIT,
             read_deadline: READ_DEADLINE,
             write_deadline: Duration::from_secs(15),
             connect_timeout: Duration::from_secs(1),

@@ -1,7 +1,7 @@
 //! Decides which engines are to blame for failed requests, and which of them a request avoids. It does no IO.
 //!
 //! An engine that fails at once has no load, and would attract all requests. The rules are in
-//! `docs/index/client-failover.md`.
+//! `docs/choose-reference.md`.
 
 use crate::names::{Names, allowed_engines};
 use prefixd_api::gateway::{ChooseRequest, Engine};

@@ -1,5 +1,5 @@
 //! What a client remembers between choices, and its own choice of an engine when the nodes make none. It does no IO.
-//! The rules are in `docs/index/client-failover.md`.
+//! The rules are in `docs/choose-reference.md`.
 
 use crate::names::{Names, allowed_engines};
 use crate::{EngineChooser, InFlightRequest, body};
@@ -19,6 +19,10 @@ const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 const EMPTY_CLUSTER_GRACE: Duration = Duration::from_secs(60);
 /// The reasons after which an empty list means that no engine of the model is in service.
 const REASONS_WITHOUT_ENGINES: [&str; 3] = ["unknown_model", "no_healthy_engine", "none_allowed"];
+/// A call with a prompt of this size may be late on healthy nodes, so its failure alone is no outage.
+const LONG_PROMPT_BYTES: usize = 64 << 10;
+/// The largest body that nodes accept with their default settings.
+const DEFAULT_MAX_BODY_BYTES: usize = (8 << 20) - (128 << 10);
 /// Most models with known engines, and most models with a chooser.
 const MAX_MODELS: usize = 1_024;
 /// Matched tokens of a conversation's usual engine. With 2, the chooser leaves it at about twice the others' load.
@@ -52,6 +56,10 @@ struct State {
     choosers: HashMap<u64, EngineChooser>,
     /// Set while no node answers: the time at which the next request tries them.
     next_probe: Option<Instant>,
+    /// True if no node has answered the latest call.
+    was_unanswered: bool,
+    /// The limit in the latest answer that had one.
+    max_body_bytes: Option<usize>,
     logged_errors: HashSet<Code>,
 }
 
@@ -97,6 +105,10 @@ impl Fallback {
     pub(crate) fn record_answer(&self, key: &ModelKey, response: &mut ChooseResponse, now: Instant) {
         let mut state = self.lock();
         state.next_probe = None;
+        state.was_unanswered = false;
+        if response.max_body_bytes > 0 {
+            state.max_body_bytes = Some(response.max_body_bytes as usize);
+        }
         if response.engines.is_empty() {
             let Some(known) = state.models.get_mut(key) else { return };
             let is_expired = response.reason == "no_engine" && now >= known.listed_at + EMPTY_CLUSTER_GRACE;
@@ -136,9 +148,16 @@ impl Fallback {
         }
     }
 
-    /// Records a failed call. Returns true for the first error with this code.
-    pub(crate) fn record_error(&self, code: Code, is_outage: bool, now: Instant) -> bool {
+    /// Returns the size of the largest body that the nodes accept.
+    pub(crate) fn max_body_bytes(&self) -> usize {
+        self.lock().max_body_bytes.unwrap_or(DEFAULT_MAX_BODY_BYTES)
+    }
+
+    /// Records a failed call with a prompt of this size. Returns true for the first error with this code.
+    pub(crate) fn record_error(&self, code: Code, is_unanswered: bool, prompt_bytes: usize, now: Instant) -> bool {
         let mut state = self.lock();
+        let is_outage = is_unanswered && (state.was_unanswered || prompt_bytes < LONG_PROMPT_BYTES);
+        state.was_unanswered = is_unanswered;
         state.next_probe = is_outage.then(|| now + OUTAGE_PAUSE);
         state.logged_errors.insert(code)
     }

@@ -1,4 +1,4 @@
-//! The health of the nodes as a client sees it, for one kind of call. The rules are in `docs/index/client-failover.md`.
+//! The health of the nodes as a client sees it, for one kind of call. The rules are in `docs/contributing/client-failover.md`.
 //!
 //! - A node is *avoided* after it has failed, was silent or gave a stale answer, until it gives a fresh answer.
 //! - A *probe* is a call that tries an avoided node first, after that node's backoff.

@@ -14,19 +14,22 @@ mod fallback;
 #[cfg(feature = "flags")]
 pub mod flags;
 mod health;
+mod layer;
 mod names;
 mod nodes;
 mod progress;
 mod reporter;
+mod response;
 mod retry;
 mod tls_channel;
 
 pub use chain::HashChain;
 pub use chooser::{EngineChooser, InFlightRequest};
-pub use client::{ChosenRequest, Client, ClientResponse, ClientStream};
+pub use client::{ChosenRequest, Client, ClientResponse, ClientStream, Usage, Wait};
 pub use config::ClientConfig;
 pub use dropped_entries::DroppedEntries;
 pub use error::{EndpointError, Error};
+pub use layer::{Choice, Route, RouteLayer, RoutedBody};
 pub use reporter::{BlockOptions, EngineReporter, PromptOptions, ReporterError};
 
 #[cfg(doctest)]

@@ -1,4 +1,4 @@
-//! The names by which a gateway allows and excludes engines. The rules are in `docs/index/client-failover.md`.
+//! The names by which a gateway allows and excludes engines. The rules are in `docs/choose-reference.md`.
 
 use prefixd_api::gateway::Engine;
 use std::collections::HashSet;

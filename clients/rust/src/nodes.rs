@@ -1,8 +1,7 @@
 //! The nodes of a cluster: one for each address of the configured endpoints. The rules are in
-//! `docs/index/client-failover.md`.
+//! `docs/contributing/client-failover.md`.
 
 use crate::health::{CallKind, NodeHealth};
-use crate::progress::ProgressQueue;
 use crate::{ClientConfig, EndpointError, Error, tls_channel};
 use prefixd_api::engine::engine_reports_client::EngineReportsClient;
 use prefixd_api::gateway::gateway_client::GatewayClient;
@@ -80,8 +79,6 @@ pub(crate) struct Node {
     pub(crate) stub: Stub,
     pub(crate) engine_stub: EngineReportsClient<Channel>,
     pub(crate) gateway_stub: GatewayClient<Channel>,
-    /// Progress of the requests whose engines this node has chosen.
-    pub(crate) progress: Arc<ProgressQueue>,
 }
 
 impl NodeSet {
@@ -258,7 +255,7 @@ impl Node {
             Some(address) => format!("{endpoint} ({address})").into(),
             None => Arc::clone(&endpoint),
         };
-        Self { id, endpoint, description, address, stub, engine_stub, gateway_stub, progress: Arc::default() }
+        Self { id, endpoint, description, address, stub, engine_stub, gateway_stub }
     }
 }
 

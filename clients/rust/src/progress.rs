@@ -1,4 +1,4 @@
-//! Progress of requests that waits to be sent to one node. It does no IO.
+//! Progress of requests that waits to be sent. It does no IO.
 
 use prefixd_api::gateway::{Progress, ReportProgressRequest, progress::Event};
 use std::collections::{BTreeMap, HashMap};
@@ -11,7 +11,7 @@ const MAX_QUEUED: usize = 16_384;
 /// Most events in one call.
 const MAX_BATCH: usize = 4_096;
 
-/// The open requests of one node, and their unsent events.
+/// The open requests of a client, and their unsent events.
 #[derive(Default)]
 pub(crate) struct ProgressQueue {
     state: Mutex<State>,
@@ -28,6 +28,8 @@ struct State {
     /// Events with their tenants, oldest first.
     queued: Vec<(String, Progress)>,
     has_sender: bool,
+    /// The node that has made the latest choice. It needn't pass the reports on.
+    preferred_node: Option<usize>,
 }
 
 impl ProgressQueue {
@@ -36,6 +38,14 @@ impl ProgressQueue {
         let mut state = self.lock();
         state.open.insert(request_id, tenant.to_owned());
         !std::mem::replace(&mut state.has_sender, true)
+    }
+
+    pub(crate) fn preferred_node(&self) -> Option<usize> {
+        self.lock().preferred_node
+    }
+
+    pub(crate) fn set_preferred_node(&self, node: usize) {
+        self.lock().preferred_node = Some(node);
     }
 
     /// Queues an event of an open request. An end closes the request, even if the queue is full.

@@ -72,6 +72,11 @@ pub trait Dialect: Sync {
         models.iter().find(|model| model.id == name || model.aliases.iter().any(|alias| alias == name))
     }
 
+    /// True if [`Dialect::resolve`] may find a model for a name that is neither its id nor an alias.
+    fn may_respell(&self, _name: &str) -> bool {
+        false
+    }
+
     /// Whether the base model serves a name for which [`Dialect::resolve`] finds nothing; `None` if that is unknown.
     fn accepts_unlisted(&self, _name: &str) -> Option<bool> {
         None

@@ -99,6 +99,10 @@ impl Dialect for Ollama {
         })
     }
 
+    fn may_respell(&self, _name: &str) -> bool {
+        true
+    }
+
     fn accepts_unlisted(&self, _name: &str) -> Option<bool> {
         Some(false)
     }

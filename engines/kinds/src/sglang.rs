@@ -206,6 +206,10 @@ impl Dialect for Sglang {
         models.iter().find(|model| model.parent.is_some() && model.id == adapter.trim())
     }
 
+    fn may_respell(&self, name: &str) -> bool {
+        name.contains(':')
+    }
+
     fn accepts_unlisted(&self, name: &str) -> Option<bool> {
         Some(!name.contains(':'))
     }

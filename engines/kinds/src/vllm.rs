@@ -1,4 +1,4 @@
-//! vLLM, as of version 0.36. docs/router/connect-engines.md lists the versions that have run.
+//! vLLM, as of version 0.36. docs/supported-engines.md lists the versions that have run.
 
 mod paths;
 mod peer_tier;

@@ -1,4 +1,5 @@
-//! Metrics of the sidecar, for each replica.
+//! Metrics of the sidecar, for each replica. `just generate-references` copies the help texts into
+//! docs/sidecar-metrics.md.
 
 use crate::drops::{DropCounts, DropReason};
 use parking_lot::Mutex;
@@ -43,22 +44,24 @@ type Family = (&'static str, &'static str, fn(&Counters) -> &dyn EncodeMetric);
 const FAMILIES: [Family; 13] = [
     ("messages", "Messages received from the engine", |replica| &replica.messages),
     ("events", "Events received from the engine", |replica| &replica.events),
-    ("malformed_messages", "Messages of the engine that can't be decoded", |replica| &replica.malformed),
+    ("malformed_messages", "Messages of the engine that couldn't be decoded", |replica| &replica.malformed),
     ("oversized_messages", "Messages of the engine that were skipped for their size", |replica| &replica.oversized),
-    ("gaps", "Gaps in the engine's messages", |replica| &replica.gaps),
+    ("gaps", "Gaps in the sequence of the engine's messages", |replica| &replica.gaps),
     (
         "recovered_blocks",
-        "Blocks with an unknown parent, and those before them, that the nodes could place",
+        "Blocks with an unknown parent, and their ancestors, recovered from recent lookups or routed requests",
         |replica| &replica.recovered_blocks,
     ),
     ("reports", "Reports that the cluster has acknowledged", |replica| &replica.reports),
-    ("rejected_reports", "Reports that were dropped because the cluster calls them invalid", |replica| {
+    ("rejected_reports", "Reports that were dropped because the cluster rejected them as invalid", |replica| {
         &replica.rejected_reports
     }),
     ("delivery_errors", "Calls that failed on all nodes", |replica| &replica.delivery_errors),
-    ("held_blocks", "Blocks that the engine holds", |replica| &replica.held),
+    ("held_blocks", "Distinct blocks in the engine's cache", |replica| &replica.held),
     ("queued_changes", "Changed blocks that wait for a report", |replica| &replica.queued),
-    ("prefill_tokens_per_second", "Prompt tokens that the engine computes", |replica| &replica.prefill_rate),
+    ("prefill_tokens_per_second", "Uncached prompt tokens that the engine computes per second", |replica| {
+        &replica.prefill_rate
+    }),
     ("reporting", "1 while the cluster accepts reports of the replica", |replica| &replica.reporting),
 ];
 
@@ -109,7 +112,7 @@ impl Collector for Replicas {
         if replicas.is_empty() && self.restarts.get() == 0 {
             return Ok(());
         }
-        let help = "Subscriptions to engines that were started again after an internal error";
+        let help = "Subscriptions to engines that were restarted after an internal error";
         self.restarts.encode(encoder.encode_descriptor("restarts", help, None, MetricType::Counter)?)?;
         // Provides the type of each metric, even if there is no replica.
         let example = Counters::default();
@@ -119,7 +122,7 @@ impl Collector for Replicas {
                 metric(counters).encode(family.encode_family(&[("replica", replica.as_str())])?)?;
             }
         }
-        let help = "Blocks that are not reported, by reason";
+        let help = "Blocks that were dropped instead of reported, by reason";
         let mut family = encoder.encode_descriptor("dropped_blocks", help, None, MetricType::Counter)?;
         for (replica, counters) in replicas.iter() {
             for (reason, counter) in DropReason::ALL.into_iter().zip(&counters.drops) {

@@ -1,33 +1,38 @@
 //! Reasons why parts of an engine's events are dropped, and their counts.
 
 /// Reason why blocks of an event are not reported. A dropped block is never recommended.
+///
+/// `just generate-references` copies the comments of the variants into docs/sidecar-metrics.md, so their links are
+/// relative to that page.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum DropReason {
-    /// The event or message can't be decoded.
+    /// The event or its message can't be decoded, or exceeds a limit.
     Malformed,
-    /// The event is of an unknown type.
+    /// The event has an unknown type.
     UnknownEvent,
-    /// The tokens are not 32-bit unsigned integers.
+    /// A token id exceeds 32 bits.
     UnsupportedTokens,
-    /// The blocks belong to a group of layers that isn't tracked.
+    /// The block belongs to a group of layers that doesn't affect the prediction.
     OtherGroup,
-    /// The event doesn't have the tokens of each block.
+    /// The event lacks the tokens of some of its blocks.
     SkippedBlocks,
-    /// The size differs from that of the engine's other blocks.
+    /// The block isn't full: its size differs from that of the engine's other blocks.
     OtherBlockSize,
-    /// The previous block is unknown, so the hash of the prefix can't be computed.
+    /// The preceding block was dropped, or stored before the subscription began. Lookups can
+    /// [recover](connect-engines.md#start-beside-a-warm-engine) these blocks.
     UnknownParent,
-    /// The event names a block without its tokens, and no earlier event had them.
+    /// Neither this event nor an earlier event contained the block's tokens.
     UnknownBlock,
-    /// The blocks depend on something besides their tokens and images, such as embeddings in the prompt.
+    /// The block depends on input other than tokens and images, such as prompt embeddings.
     UnknownKey,
-    /// The blocks belong to an adapter (LoRA) whose name the engine doesn't send.
+    /// The event lacks the adapter's name, as in vLLM 0.11.2 and earlier.
     UnnamedAdapter,
-    /// The engine uses one name for blocks of different prompts.
+    /// The engine used one hash for different prompts, as older SGLang versions do with adapters.
     AmbiguousName,
-    /// The storage is of an unknown kind.
+    /// The storage medium is unknown.
     UnknownMedium,
-    /// The blocks exceed the engine's memory, or another limit.
+    /// The [memory for blocks](limits.md#engines) is nearly full, so cold blocks were forgotten, or the blocks exceed
+    /// another limit.
     OverLimit,
 }
 

@@ -44,7 +44,8 @@ async fn metrics(State(replicas): State<Arc<Replicas>>) -> Result<String, Status
     let mut registry = Registry::default();
     replicas.register(&mut registry);
     let dropped_lines = ConstCounter::new(STDERR.dropped_lines());
-    registry.register("prefixd_log_dropped_lines", "Log lines that could not be written", dropped_lines);
+    let help = "Log lines dropped because standard error was blocked or failed";
+    registry.register("prefixd_log_dropped_lines", help, dropped_lines);
     let mut page = String::new();
     prometheus_text::encode(&mut page, &registry).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
     Ok(page)

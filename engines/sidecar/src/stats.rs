@@ -25,7 +25,7 @@ pub struct Measurements {
 /// A reading, as heartbeats repeat it until the next one.
 #[derive(Clone, Debug)]
 pub struct NumberedReading {
-    /// Differs from the number of the previous reading.
+    /// Differs from the numbers of earlier readings.
     pub number: u64,
     /// When the reading was taken.
     pub read_at: Instant,

@@ -98,7 +98,7 @@ impl fmt::Display for Invariant {
     }
 }
 
-/// A limit that docs/limits.md describes, and that exempts a run from some checks once the run has reached it.
+/// A limit that docs/contributing/known-faults.md describes, and that exempts a run from some checks once the run has reached it.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Limit {
     /// An old copy of a volume takes part in Raft. The cluster may then lose committed entries, and two leaders may

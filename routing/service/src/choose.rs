@@ -1,10 +1,9 @@
 //! Passes Choose from the gRPC port to the router.
 
-use crate::overview::without_hint;
 use prefixd_index::engine::ReplicaId;
 use prefixd_proto::gateway::ChooseRequest;
 use prefixd_routing::Reason;
-use prefixd_routing::api::choose::{Answer, ChooseApi};
+use prefixd_routing::api::choose::{Answer, ChooseApi, Outcome};
 use prefixd_routing::router::Router;
 use prefixd_server::extension::{Choice, ChoiceLookup};
 use prefixd_server::recent_lookups::RecentPrompt;
@@ -21,8 +20,10 @@ pub(crate) async fn answer(
     is_dry_run: bool,
     deadline: Instant,
 ) -> Result<Choice, Status> {
-    let Answer { response, reason, model, has_prompt, is_repeat, lookup } =
-        api.choose(&request, is_dry_run, deadline).await;
+    let Answer { response, outcome } = api.choose(request, is_dry_run, deadline).await;
+    let Some(Outcome { reason, model, has_prompt, is_repeat, lookup }) = outcome else {
+        return Ok(Choice { response, lookup: None });
+    };
     if reason == Reason::Starting {
         return Err(Status::unavailable(
             "this node is starting, and knows no engine for the request; try another node",
@@ -31,7 +32,7 @@ pub(crate) async fn answer(
     if is_dry_run || is_repeat {
         return Ok(Choice { response, lookup: None });
     }
-    let mut counted = ChoiceLookup { model, has_prompt, without_hint: without_hint(reason), ..ChoiceLookup::default() };
+    let mut counted = ChoiceLookup { model, has_prompt, ..ChoiceLookup::default() };
     if let Some(lookup) = lookup {
         counted.model = lookup.model.to_string();
         counted.scheme = lookup.scheme;

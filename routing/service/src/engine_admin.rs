@@ -94,20 +94,9 @@ pub(crate) async fn manage(admin: Arc<EngineAdmin>, request: ManageEnginesReques
 
 /// Runs a command of `prefixd ctl compare`. It may wait for the journal's thread.
 fn compare(router: &Router, arguments: &str) -> Result<String, Status> {
-    require_journal(router)?;
     let command = serde_json::from_str(arguments).map_err(|error| Status::invalid_argument(error.to_string()))?;
     let report = router.compare(command).map_err(Status::failed_precondition)?;
     serde_json::to_string(&report).map_err(internal)
-}
-
-/// Refuses a command that needs the records of requests on a node that can't have any.
-pub(crate) fn require_journal(router: &Router) -> Result<(), Status> {
-    if router.pools().config().may_contact_engines {
-        return Ok(());
-    }
-    Err(Status::failed_precondition(
-        "this node has no setting of the router, so it records no requests; `prefixd top` has its hit rates",
-    ))
 }
 
 pub(crate) fn internal(error: impl ToString) -> Status {

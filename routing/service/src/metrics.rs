@@ -25,7 +25,7 @@ fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fmt::Result {
     gauges(
         encoder,
         "prefixd_local_tokenizers",
-        "Tokenizers of this node by whether they give the same token ids as the engine",
+        "1 for each local tokenizer. The state compares its token ids with the engine's: equal, different or unchecked",
         tokenizers.iter().map(|((tenant, model), state)| {
             ([("tenant", &**tenant), ("model", &**model), ("state", state.as_str())], 1.0)
         }),
@@ -38,7 +38,7 @@ fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fmt::Result {
     gauges(
         encoder,
         "prefixd_pool_needed_engines",
-        "Engines that a pool needs for its current traffic, whichever resource is short",
+        "Engines that the pool needs for its current traffic, whichever resource is short",
         demands.iter().take(MAX_LABEL_VALUES).map(|one| {
             ([("tenant", &*one.tenant), ("pool", &*one.pool), ("model", &*one.model), ("role", one.role)], one.needed)
         }),
@@ -55,23 +55,24 @@ fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fmt::Result {
     };
     family(
         "prefixd_replica_queued_tokens",
-        "Prompt tokens that a replica has yet to compute, for all nodes",
+        "Prompt tokens that the replica has yet to compute, for the requests of all nodes",
         |work| work.queued_tokens,
     )?;
     family(
         "prefixd_replica_open_tokens",
-        "Prompt tokens of the requests in flight at a replica whose responses a node observes, for all nodes",
+        "Prompt tokens of the replica's requests in flight whose responses are observed or reported, for all nodes",
         |work| work.tracked_tokens,
     )?;
     family(
         "prefixd_replica_pace_ratio",
-        "Time that a replica takes for the same work, relative to the others",
+        "Time for the same work, relative to the other replicas of the pool and model. Small differences are reported \
+         as 1",
         |work| work.token_time,
     )?;
     counters(
         encoder,
         "prefixd_replica_route_requests",
-        "Requests of gateways by model and chosen replica",
+        "Requests routed to the replica. Exported while the replica is in a pool",
         router
             .replica_requests()
             .iter()
@@ -87,7 +88,7 @@ fn encode_engines(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fmt::
     gauges(
         encoder,
         "prefixd_engine_condition",
-        "1 for the current health condition of each engine in a pool",
+        "1 for the engine's current health, as seen by this node",
         engines.iter().take(MAX_LABEL_VALUES).map(|(tenant, id, condition)| {
             ([("tenant", &**tenant), ("endpoint", &**id), ("condition", condition.as_str())], 1.0)
         }),
@@ -96,14 +97,14 @@ fn encode_engines(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fmt::
     gauges(
         encoder,
         "prefixd_engine_drained",
-        "1 for each engine that an operator has drained",
+        "1 for each drained engine. A drained engine has no prefixd_engine_condition",
         drained.iter().take(MAX_LABEL_VALUES).map(|(tenant, id)| ([("tenant", &**tenant), ("endpoint", &**id)], 1.0)),
     )?;
     let urls = router.engine_urls();
     gauges(
         encoder,
         "prefixd_engine_url",
-        "1 for the URL of each engine in a pool",
+        "1 for the URL of each engine that isn't drained. prefixd doctor contacts the engine at this URL",
         urls.iter()
             .take(MAX_LABEL_VALUES)
             .map(|(tenant, id, url)| ([("tenant", &**tenant), ("endpoint", &**id), ("url", url.as_str())], 1.0)),

@@ -93,19 +93,11 @@ impl Chooser for RouterService {
         self.router.replicas_without_sidecars()
     }
 
-    fn shared_state(self: Arc<Self>) -> Arc<dyn SharedState> {
-        self.router.live().clone()
-    }
-
-    fn updates_for_successor(&self) -> Frames {
-        self.router.live().updates_for_successor()
-    }
-}
-
-impl Extension for RouterService {
     fn findings(&self) -> Vec<Finding> {
         let mut findings = self.pods.findings();
-        if let Some(tenant) = self.router.default_tenant_without_producers() {
+        if self.router.pools().config().may_contact_engines
+            && let Some(tenant) = self.router.default_tenant_without_producers()
+        {
             findings.extend(unknown_tenant(
                 "the router's requests (--default-tenant)",
                 &tenant,
@@ -125,6 +117,10 @@ impl Extension for RouterService {
         self.history.last_hour(&self.router)
     }
 
+    fn has_gateways(&self) -> bool {
+        self.router.has_gateways()
+    }
+
     fn encode_overview(&self, overview: Overview, window: Window) -> serde_json::Result<Vec<u8>> {
         serde_json::to_vec(&RouterOverview::new(overview, &self.router, &self.history, window))
     }
@@ -139,6 +135,20 @@ impl Extension for RouterService {
         }
     }
 
+    fn flush(&self) {
+        self.router.journal().flush();
+    }
+
+    fn shared_state(self: Arc<Self>) -> Arc<dyn SharedState> {
+        self.router.live().clone()
+    }
+
+    fn updates_for_successor(&self) -> Frames {
+        self.router.live().updates_for_successor()
+    }
+}
+
+impl Extension for RouterService {
     fn pd_route(&self, request: &LookupPdRouteRequest) -> LookupPdRouteResponse {
         pd_route::choose(&self.router, request)
     }
@@ -205,10 +215,6 @@ impl Extension for RouterService {
             }
         })
     }
-
-    fn flush(&self) {
-        self.router.journal().flush();
-    }
 }
 
 impl AdminExtension for RouterService {
@@ -225,7 +231,6 @@ impl AdminExtension for RouterService {
     }
 
     fn read_journal(&self, request_id: Option<&str>) -> Result<String, Status> {
-        engine_admin::require_journal(&self.router)?;
         let journal = self.router.journal();
         let unknown = || Status::not_found("the request is not among the latest or the slowest; see the access log");
         let json = match request_id {

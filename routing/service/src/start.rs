@@ -7,7 +7,7 @@ use crate::pods::{PodWatches, Pods};
 use crate::service::RouterService;
 use crate::settings::{ENGINE_KEY_FLAG, RouterSettings};
 use crate::subscribe::Subscribers;
-use crate::{engine_admin, warm_up};
+use crate::{engine_admin, traced, warm_up};
 use anyhow::Context;
 use futures::future::BoxFuture;
 use prefixd_net::port_runtime::PortRuntime;
@@ -66,6 +66,7 @@ async fn start_parts(host: Host<'_>) -> anyhow::Result<Started> {
     let subscribed = has_settings.then(Arc::<Replicas>::default);
     let engines_runtime = engines_thread.handle().clone();
     tasks.threads.push(engines_thread);
+    engines_runtime.spawn(Arc::clone(&history).record(Arc::clone(&router)));
     if let Some(subscribed) = &subscribed {
         let warming_up = index.health.delay_readiness("preparing to tokenize prompts").drop_guard();
         let warm_up = warm_up::run(Arc::clone(&router), node.clone(), settings.default_tenant.clone(), is_successor);
@@ -73,7 +74,6 @@ async fn start_parts(host: Host<'_>) -> anyhow::Result<Started> {
             warm_up.await;
             drop(warming_up);
         });
-        engines_runtime.spawn(Arc::clone(&history).record(Arc::clone(&router)));
 
         let frontends = Frontends { config, settings: &settings, index, lifecycle, router: &router, admin: &admin };
         frontends.start(listeners, pages, responding, tasks).await?;
@@ -85,7 +85,7 @@ async fn start_parts(host: Host<'_>) -> anyhow::Result<Started> {
     }
 
     let service = Arc::new(RouterService {
-        choose: ChooseApi::new(Arc::clone(&router)),
+        choose: ChooseApi::new(Arc::clone(&router)).with_spans(traced::span_of_choice),
         has_affinity,
         router,
         admin,

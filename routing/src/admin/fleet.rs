@@ -154,10 +154,9 @@ impl Fleet {
 
     /// Describes the engines with a name, or all engines.
     pub(super) fn reports(&self, name: Option<&str>) -> Vec<EngineDescription> {
-        let ledger = self.tenant.ledger.lock();
-        let mut occupancies = ledger.occupancies();
-        let prompts = ledger.reservations().map(|one| (Arc::clone(&one.replica), one.claim.clone())).collect();
-        drop(ledger);
+        let mut occupancies: BTreeMap<_, _> =
+            self.tenant.ledgers.each().flat_map(|ledger| ledger.occupancies()).collect();
+        let prompts = self.tenant.ledgers.reservations().into_iter().map(|one| (one.replica, one.claim)).collect();
         for (replica, tokens) in exclusive_tokens(prompts) {
             occupancies.entry(replica).or_default().exclusive_tokens = tokens;
         }

@@ -1,4 +1,4 @@
-//! JSON requests and responses of the engine admin API. See docs/router/manage-engines.md.
+//! JSON requests and responses of the engine admin API. See docs/proxy-reference.md.
 
 use prefixd_proto::finding::Finding;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! The operations of `prefixd ctl engine`, which the proxy also serves over HTTP. See docs/router/manage-engines.md.
+//! The operations of `prefixd ctl engine`, which the proxy also serves over HTTP. See docs/manage-engines.md.
 //!
 //! Added, drained and removed engines are *overrides* in the replicated state. A node computes the new overrides from
 //! the engines that it knows (`fleet`, `changes`), and commits them by compare-and-swap.

@@ -8,6 +8,5 @@ pub mod ext_proc;
 pub mod fuzzing;
 mod http_errors;
 pub mod proxy;
-mod recorder;
+mod request_record;
 pub mod route;
-mod tickets;

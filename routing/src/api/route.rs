@@ -1,19 +1,18 @@
 //! The route API, for gateways that can call a URL but don't support ext_proc. `POST /v1/route` accepts the unchanged
 //! body of a client's request and returns the chosen engine. The gateway reports the progress of the response with
-//! `POST /v1/tickets/ID`.
+//! `POST /v1/tickets/ID`, to any node.
 
 use crate::Reason;
 use crate::api::authorize::{Authorize, Credential};
 use crate::api::http_errors::{body_timeout, error, unauthorized};
-use crate::api::tickets::Tickets;
-use crate::engines::failures::Observer;
 use crate::engines::filter::Subset;
 use crate::engines::names::EngineNames;
 use crate::engines::networks::items;
 use crate::router::Router;
-use crate::router::request::{Frontend, NO_ENGINES, RouteRequest};
+use crate::router::recorder::Recorder;
+use crate::router::request::{Given, NO_ENGINES, RouteRequest};
 use crate::router::route::{Route, reason_of};
-use crate::router::ticket::Ticket;
+use crate::router::wants::Wants;
 use axum::body::Body;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, ORIGIN};
@@ -24,8 +23,11 @@ use axum::{Extension, Json};
 use prefixd_net::environment;
 use prefixd_net::keys::ClientId;
 use prefixd_net::tls::ConnectionSlot;
+use prefixd_routing_protocols::live::Report;
+use prefixd_routing_protocols::live::report::Event;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,7 +41,6 @@ struct RouteApi {
     tenant: Arc<str>,
     authorize: Authorize,
     body_timeout: Duration,
-    tickets: Tickets<Ticket>,
 }
 
 /// A caller's report on the progress of a response.
@@ -55,20 +56,21 @@ struct TicketReport {
 impl RouteApi {
     /// Applies a report. Returns false if the tenant has no such ticket.
     fn apply(&self, tenant: &str, id: &str, report: &TicketReport) -> bool {
-        let Ok(id) = u128::from_str_radix(id, 16) else { return false };
-        self.tickets.report(tenant, id, report.end, |ticket| {
-            if let Some(status) = report.status {
-                ticket.status(status);
-            }
-            match report.end {
-                true if report.first_token || report.status.is_some() => ticket.complete(),
-                false if report.first_token => ticket.first_token(),
-                _ => {}
-            }
-            if let Some(id) = &report.response_id {
-                ticket.stored_response(id);
-            }
-        })
+        let Ok(gateway_id) = u64::from_str_radix(id, 16) else { return false };
+        let event = match report.end {
+            true if report.first_token || report.status.is_some() => Event::Completed,
+            true => Event::Left,
+            false if report.first_token => Event::FirstToken,
+            false => Event::Running,
+        };
+        let report = Report {
+            gateway_id,
+            event: event.into(),
+            head_status: report.status.map(u32::from),
+            response_id: report.response_id.clone().unwrap_or_default(),
+            ..Report::default()
+        };
+        self.router.report(tenant, [report], IDLE_LIMIT)
     }
 }
 
@@ -83,7 +85,7 @@ struct Names {
 /// Routes of the frontend. `tenant` is the default for paths without a tenant. Bodies must arrive within
 /// `body_timeout`.
 pub fn routes(router: Arc<Router>, tenant: &str, authorize: Authorize, body_timeout: Duration) -> axum::Router {
-    let api = RouteApi { router, tenant: tenant.into(), authorize, body_timeout, tickets: Tickets::default() };
+    let api = RouteApi { router, tenant: tenant.into(), authorize, body_timeout };
     axum::Router::new()
         .route("/v1/route", post(route))
         .route("/t/{tenant}/v1/route", post(route))
@@ -121,13 +123,16 @@ async fn route(
         return body_timeout();
     };
     connection.authorize();
-    api.tickets.expire(|_, silence| silence >= IDLE_LIMIT);
     let subset = header("x-prefixd-endpoints").map(|list| Subset::new([list], false));
     let excluded_lists = headers.get_all("x-prefixd-exclude").iter().filter_map(|value| value.to_str().ok());
     let excluded: Vec<String> = excluded_lists.flat_map(items).map(str::to_owned).collect();
     let parameters = || query.iter().flat_map(|query| query.split('&'));
+    let is_dry_run = parameters().any(|pair| pair == "dry_run=true");
+    let wants_ticket = header("x-prefixd-ticket") == Some("true");
+    let gateway_id = wants_ticket.then(|| NonZeroU64::MIN | environment::random::<u64>());
     let request = RouteRequest {
-        frontend: Frontend::RouteApi,
+        wants: Wants { takes_replica_ids: true, needs_prediction: true, gateway_id, ..Wants::default() },
+        given: Given::default(),
         tenant,
         // Proxies pass a client's headers on by default, but not its query.
         pool: parameters().find_map(|pair| pair.strip_prefix("pool=")),
@@ -140,7 +145,7 @@ async fn route(
         is_size_known: true,
         authorization: authorization.as_ref(),
         wants_token_ids: header("x-prefixd-token-ids") == Some("true"),
-        is_dry_run: parameters().any(|pair| pair == "dry_run=true"),
+        is_dry_run,
         is_single_step: false,
         is_retry: false,
         client: api.router.admission().http_client(&headers),
@@ -148,12 +153,12 @@ async fn route(
     let mut route = api.router.route(&request).await;
     let mut ticket = None;
     if let Ok(route) = &mut route
-        && header("x-prefixd-ticket") == Some("true")
+        && let Some(id) = gateway_id
+        && api.router.open_request(id.get(), route, Recorder::without_journal(), authorization, IDLE_LIMIT)
     {
-        let id = environment::random();
-        let opened = api.router.ticket(route, authorization, Observer::Gateway);
-        // Random ids don't collide.
-        ticket = api.tickets.open(tenant, id, opened, |_, _| {}).then(|| format!("{id:032x}"));
+        // The other nodes refuse the reports of a ticket that they don't know.
+        route.assigned.publish_now();
+        ticket = Some(format!("{id:032x}"));
     }
     Json(answer(&route, ticket)).into_response()
 }
@@ -173,7 +178,7 @@ async fn report(
     };
     match serde_json::from_slice(&body.unwrap_or_default()) {
         Ok(report) if api.apply(tenant, &names.ticket, &report) => StatusCode::NO_CONTENT.into_response(),
-        Ok(_) => error(StatusCode::NOT_FOUND, "unknown ticket: it has ended, or was issued by another node"),
+        Ok(_) => error(StatusCode::NOT_FOUND, "unknown ticket: it has ended, or has another tenant"),
         Err(why) => error(StatusCode::BAD_REQUEST, &format!("invalid report: {why}")),
     }
 }
@@ -203,7 +208,7 @@ fn answer(route: &Result<Route, Reason>, ticket: Option<String>) -> Answer<'_> {
         reason: reason.as_str(),
         prompt_tokens: route.map_or(0, |route| route.prompt_tokens),
         matched_tokens: route.map_or(0, |route| route.cached_tokens),
-        estimated: route.is_none_or(|route| route.is_estimate || !route.has_exact_length),
+        estimated: !route.is_some_and(Route::is_exact),
         token_ids: route.and_then(|route| route.token_ids.as_deref()),
         headers: route.iter().flat_map(|route| route.headers()).collect(),
         ticket,

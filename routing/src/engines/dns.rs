@@ -1,4 +1,4 @@
-//! Resolves the engines' host names in the background. Readers use the latest result and never wait.
+//! Resolves the engines' host names in the background. Readers use the latest result.
 
 use crate::finding_codes as codes;
 use futures::StreamExt;
@@ -8,6 +8,7 @@ use prefixd_proto::finding::{Finding, Severity};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// How often a name is resolved again.
@@ -19,10 +20,15 @@ const CONCURRENCY: usize = 4;
 
 /// Cache of DNS answers.
 #[derive(Default)]
-pub(super) struct Hosts(Mutex<HashMap<BaseUrl, Host>>);
+pub(super) struct Hosts {
+    by_url: Mutex<HashMap<BaseUrl, Host>>,
+    /// Notified when a name is asked for that hasn't been resolved yet.
+    pub(super) has_new_name: Notify,
+}
 
 struct Host {
     addresses: Vec<SocketAddr>,
+    added_at: Instant,
     resolved_at: Option<Instant>,
     used_at: Instant,
 }
@@ -33,34 +39,47 @@ impl Hosts {
         if let Some(ip) = url.ip() {
             return vec![SocketAddr::new(ip.to_canonical(), url.port())];
         }
-        let mut hosts = self.0.lock();
+        let mut hosts = self.by_url.lock();
         let used_at = Instant::now();
-        let host = hosts.entry(url.clone()).or_insert(Host { addresses: Vec::new(), resolved_at: None, used_at });
+        let host = hosts.entry(url.clone()).or_insert(Host {
+            addresses: Vec::new(),
+            added_at: used_at,
+            resolved_at: None,
+            used_at,
+        });
         host.used_at = used_at;
+        if host.resolved_at.is_none() {
+            self.has_new_name.notify_one();
+        }
         host.addresses.clone()
     }
 
     /// True if all attempts to resolve the host of a URL have failed.
     pub(super) fn is_unresolvable(&self, url: &BaseUrl) -> bool {
-        self.0.lock().get(url).is_some_and(|host| host.resolved_at.is_some() && host.addresses.is_empty())
+        self.by_url.lock().get(url).is_some_and(|host| host.resolved_at.is_some() && host.addresses.is_empty())
     }
 
     /// True if each name has had an answer or a failure.
     pub(super) fn are_resolved(&self) -> bool {
-        self.0.lock().values().all(|host| host.resolved_at.is_some())
+        self.by_url.lock().values().all(|host| host.resolved_at.is_some())
+    }
+
+    /// True if a name was first asked for less than `age` ago.
+    pub(super) fn has_name_younger_than(&self, age: Duration) -> bool {
+        self.by_url.lock().values().any(|host| host.added_at.elapsed() < age)
     }
 
     /// Resolves the names that are due. After a failure the old addresses stay, and their health checks decide.
     pub(super) async fn resolve(&self) {
         let due: Vec<BaseUrl> = {
-            let mut hosts = self.0.lock();
+            let mut hosts = self.by_url.lock();
             hosts.retain(|_, host| host.used_at.elapsed() < UNUSED_LIMIT);
             let due = hosts.iter().filter(|(_, host)| host.resolved_at.is_none_or(|at| at.elapsed() >= INTERVAL));
             due.map(|(url, _)| url.clone()).collect()
         };
         let resolve = async |url: BaseUrl| {
             let found = tokio::net::lookup_host((url.host(), url.port())).await.map(one_family);
-            let mut hosts = self.0.lock();
+            let mut hosts = self.by_url.lock();
             let Some(host) = hosts.get_mut(&url) else { return };
             match found {
                 Ok(addresses) => host.addresses = addresses,

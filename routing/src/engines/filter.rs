@@ -78,6 +78,7 @@ impl Endpoints {
 }
 
 /// The replicas that serve a name.
+#[derive(Clone)]
 pub(crate) struct Serving {
     pub(crate) replicas: Replicas,
     /// The model under which their caches are reported.

@@ -10,7 +10,9 @@ use crate::engines::engine::Engine;
 use crate::engines::large_pool::{LargePool, Memo, PoolKey};
 use crate::engines::load::RankLoad;
 use crate::engines::matches::Scope;
+use crate::engines::model_directory::ModelDirectory;
 use crate::engines::name_set::normalized;
+use crate::engines::names::KnownNames;
 use crate::engines::overrides;
 use crate::engines::pool::{Loads, Registered, Replica, Reports, Standing, incomplete_since_us, is_heartbeat_overdue};
 use crate::engines::roles::Roles;
@@ -25,7 +27,7 @@ use prefixd_net::{BaseUrl, is_link_local};
 use prefixd_proto::finding::Finding;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -47,7 +49,7 @@ pub(crate) struct Inventory {
     pub(crate) refused: Mutex<Vec<String>>,
     /// Start of the node.
     started: Instant,
-    hosts: Hosts,
+    pub(super) hosts: Hosts,
     /// By [`Engine::id`].
     engines: Mutex<BTreeMap<Arc<str>, Arc<Engine>>>,
     /// By [`Engine::id`].
@@ -109,16 +111,24 @@ pub(crate) struct Pools {
     /// The assigned roles, which all these replicas already have.
     pub(crate) roles: Roles,
     /// The registered replicas by their key.
-    pub(super) by_key: HashMap<Arc<str>, Arc<Replica>>,
+    pub(crate) by_key: HashMap<Arc<str>, Arc<Replica>>,
     pub(crate) large: Memo<PoolKey, Arc<LargePool>>,
     /// The pool for requests that name a model and no pool, if there are many replicas.
     pub(crate) of_model: Memo<String, Option<String>>,
+    /// By the name of the pool, and by whether it includes [`Pools::for_gateways`].
+    pub(crate) directories: Memo<(Option<String>, bool), Arc<ModelDirectory>>,
+    known_names: OnceLock<KnownNames>,
 }
 
 impl Pools {
     /// The members of all pools. A replica may come more than once.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Replica>> {
         self.registered.iter().chain(self.defined.values().flatten())
+    }
+
+    /// The names of [`Pools::known`].
+    pub(crate) fn known_names(&self) -> &KnownNames {
+        self.known_names.get_or_init(|| KnownNames::new(self.known.iter().map(Arc::as_ref)))
     }
 
     /// [`Pools::all`], and [`Pools::for_gateways`].
@@ -499,6 +509,7 @@ impl Inventory {
                 is_overdue: is_heartbeat_overdue(&heartbeat, state, index.now_us),
                 last_report_us: state.last_report_us,
                 incomplete_since_us: incomplete_since_us(&heartbeat, state, index.now_us),
+                ignores_resume_points: heartbeat.ignores_resume_points,
                 ..found
             });
         });
@@ -542,6 +553,7 @@ impl Inventory {
             is_index_read_only: index.freshness == Freshness::ReadOnly,
             last_report_us: 0,
             incomplete_since_us: None,
+            ignores_resume_points: false,
             entries: index.view.entries_of(id),
             record,
             engine,

@@ -9,14 +9,17 @@ use crate::engines::filter::{Replicas, Serving};
 use crate::engines::pool::{RegisteredModel, Replica};
 use crate::pick::Role;
 use crate::recent::FixedRecent;
+use hashbrown::HashMap;
 use prefixd_index::Holders;
 use prefixd_net::environment;
 use rand::seq::IndexedRandom;
-use std::collections::{BinaryHeap, HashMap};
+use std::collections::BinaryHeap;
 use std::sync::Arc;
 
 /// Replicas above which a pool is large.
 pub(crate) const LARGE: usize = 128;
+/// The same for the replicas that a gateway allows by name, since a large pool also saves resolving the names.
+const LARGE_IF_NAMED: usize = 64;
 /// Sample sizes per role: replicas chosen at random, and replicas that are fixed for each conversation.
 const RANDOM: usize = 32;
 const BY_CONVERSATION: usize = 4;
@@ -40,6 +43,8 @@ pub(crate) struct PoolKey {
     pub(crate) pool: Option<String>,
     /// Digest of the gateway's subset.
     pub(crate) subset: Option<u128>,
+    /// Digest of the names that the gateway allows.
+    pub(crate) allowed: Option<u128>,
     pub(crate) model: String,
     pub(crate) adapter: String,
     /// True if the candidates include [`crate::engines::inventory::Pools::for_gateways`].
@@ -48,6 +53,13 @@ pub(crate) struct PoolKey {
     pub(crate) has_body: bool,
     /// The path, if only some kinds of engines have it.
     pub(crate) native_path: Option<&'static str>,
+}
+
+impl PoolKey {
+    /// True if a pool with this key and so many replicas is large.
+    pub(crate) fn is_large(&self, replicas: usize) -> bool {
+        replicas > if self.allowed.is_some() { LARGE_IF_NAMED } else { LARGE }
+    }
 }
 
 /// Results that are valid until the next refresh of the pools.
@@ -62,6 +74,11 @@ impl LargePool {
         Self { model, is_adapter, by_role, by_id: by(|one| &one.id), by_key: by(|one| &one.key) }
     }
 
+    /// Number of replicas.
+    pub(crate) fn len(&self) -> usize {
+        self.by_key.len()
+    }
+
     /// A sample of each role for a request of a conversation.
     pub(crate) fn sample(&self, conversation: u64) -> Serving {
         let mut sample = Replicas::new();
@@ -74,13 +91,19 @@ impl LargePool {
     }
 
     /// The replicas of this pool with the longest matches. Ties are broken at random.
-    pub(crate) fn best(&self, holders: Holders<'_>) -> Replicas {
+    pub(crate) fn best(&self, holders: Holders<'_>, is_eligible: impl Fn(&Replica) -> bool) -> Replicas {
         let all = holders.iter().collect::<Vec<_>>();
         let seed = environment::random::<u32>();
         let rank = |at: usize| (all[at].1.blocks, (at as u32 ^ seed).wrapping_mul(0x9e37_79b9), at as u32);
         let mut ranks: BinaryHeap<_> = (0..all.len()).map(rank).collect();
         let best = std::iter::from_fn(|| ranks.pop()).filter_map(|(.., at)| self.by_id.get(all[at as usize].0));
-        best.take(HOLDERS).cloned().collect()
+        best.filter(|replica| is_eligible(replica)).take(HOLDERS).cloned().collect()
+    }
+
+    /// A sample of the eligible replicas that generate answers. Unlike [`LargePool::sample`], it reads the whole pool.
+    pub(crate) fn sample_among(&self, is_eligible: impl Fn(&Replica) -> bool) -> Replicas {
+        let all = self.by_role.iter().flatten().filter(|one| one.role != Role::Prefill && is_eligible(one));
+        environment::with_rng(|rng| Vec::from_iter(all).sample(rng, RANDOM).copied().cloned().collect())
     }
 
     /// The replica with a name in the ledger, if it is in this pool.

@@ -1,8 +1,8 @@
 //! Compares the names of engines, whatever their spelling.
 
+use hashbrown::HashSet;
 use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_net::BaseUrl;
-use std::collections::HashSet;
 
 /// Names as they were given, and the addresses among them in their [`normalized`] form.
 #[derive(Debug, Default)]
@@ -21,7 +21,16 @@ impl NameSet {
         self.given.is_empty()
     }
 
-    pub(super) fn has_id(&self, id: &str) -> bool {
+    /// The names as they were given, and the addresses.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &str> {
+        self.given.iter().chain(&self.addresses).map(String::as_str)
+    }
+
+    pub(super) fn addresses(&self) -> impl Iterator<Item = &str> {
+        self.addresses.iter().map(String::as_str)
+    }
+
+    pub(crate) fn has_id(&self, id: &str) -> bool {
         self.given.contains(id)
     }
 

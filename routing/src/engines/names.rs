@@ -2,8 +2,10 @@
 
 use crate::engines::name_set::{NameSet, normalized, url_of_name};
 use crate::engines::pool::Replica;
+use hashbrown::HashSet;
 use prefixd_net::BaseUrl;
-use std::collections::HashSet;
+use std::hash::Hash;
+use xxhash_rust::xxh3::Xxh3Default;
 
 /// A gateway's limits on the engines for one request.
 #[derive(Copy, Clone, Debug)]
@@ -23,33 +25,44 @@ impl EngineNames<'_> {
         self.excluded.is_empty() && self.allowed.is_empty()
     }
 
-    /// Returns a test for the replicas that may be chosen.
-    pub(crate) fn filter(&self) -> impl Fn(&Replica) -> bool + use<> {
-        let excluded: NameSet = self.excluded.iter().map(String::as_str).collect();
-        let allowed: NameSet = self.allowed.iter().map(String::as_str).collect();
-        move |replica| {
-            let is_excluded = excluded.has_id(&replica.id) || replica.is_in(&excluded);
-            !is_excluded && (allowed.is_empty() || replica.is_in(&allowed))
+    /// A hash of the allowed names; `None` if all engines are allowed.
+    pub(crate) fn allowed_digest(&self) -> Option<u128> {
+        (!self.allowed.is_empty()).then(|| {
+            let mut hasher = Xxh3Default::new();
+            self.allowed.hash(&mut hasher);
+            hasher.digest128()
+        })
+    }
+}
+
+/// The ids and addresses of the replicas that are registered or listed.
+#[derive(Default)]
+pub(crate) struct KnownNames {
+    ids: HashSet<String>,
+    addresses: HashSet<String>,
+}
+
+impl KnownNames {
+    pub(crate) fn new<'r>(replicas: impl Iterator<Item = &'r Replica>) -> Self {
+        let mut names = Self::default();
+        for replica in replicas.filter(|replica| replica.model.is_some() || replica.engine.is_listed()) {
+            names.ids.extend(replica.id_as_name().map(str::to_owned));
+            names.addresses.extend(replica.addresses().map(str::to_owned));
         }
+        names
     }
 
-    /// The allowed URLs that are the name of none of these replicas.
-    pub(crate) fn unknown_urls<'r>(&self, replicas: impl Iterator<Item = &'r Replica>) -> Vec<BaseUrl> {
-        if self.allowed.is_empty() {
+    /// The URLs among some names that are the name of no replica. `set` has the same names.
+    pub(crate) fn unknown_urls(&self, names: &[String], set: &NameSet) -> Vec<BaseUrl> {
+        if set.addresses().all(|address| self.addresses.contains(address)) {
             return Vec::new();
-        }
-        let mut ids = HashSet::new();
-        let mut addresses = HashSet::new();
-        for replica in replicas {
-            ids.extend(replica.id_as_name());
-            addresses.extend(replica.addresses());
         }
         let mut seen = HashSet::new();
         let mut urls = Vec::new();
-        for name in self.allowed.iter().filter(|name| !ids.contains(name.as_str())) {
+        for name in names.iter().filter(|name| !self.ids.contains(name.as_str())) {
             let Some(url) = url_of_name(name) else { continue };
             let address = normalized(&url);
-            if !addresses.contains(address.as_str()) && seen.insert(address) {
+            if !self.addresses.contains(&address) && seen.insert(address) {
                 urls.push(url);
             }
         }

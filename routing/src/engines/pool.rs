@@ -10,7 +10,7 @@ use prefixd_index::delta::Heartbeat;
 use prefixd_index::engine::{EngineState, EngineStatus, RegisteredEngine};
 use prefixd_kinds::description::Phase;
 use prefixd_net::BaseUrl;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -101,6 +101,8 @@ pub struct Replica {
     /// Cluster time since which the index may lack the prompts that the replica has received; `None` if the index is
     /// complete.
     pub(crate) incomplete_since_us: Option<u64>,
+    /// See [`Heartbeat::ignores_resume_points`]. The engine may then reuse fewer blocks than the index has.
+    pub(crate) ignores_resume_points: bool,
     /// True if a node registered the replica, rather than a sidecar.
     pub(crate) is_from_node: bool,
     /// See [`Registered::is_gone`].
@@ -129,6 +131,7 @@ pub(super) struct Registered {
     pub(super) last_report_us: u64,
     /// See [`Replica::incomplete_since_us`].
     pub(super) incomplete_since_us: Option<u64>,
+    pub(super) ignores_resume_points: bool,
     /// Its entries in the index.
     pub(super) entries: u64,
     pub(super) url: Option<BaseUrl>,
@@ -181,7 +184,7 @@ pub(super) fn is_heartbeat_overdue(heartbeat: &Heartbeat, state: EngineState, no
 }
 
 /// Computes [`Replica::incomplete_since_us`] from the latest heartbeat and the state of a registration.
-pub(super) fn incomplete_since_us(heartbeat: &Heartbeat, state: EngineState, now_us: u64) -> Option<u64> {
+pub(crate) fn incomplete_since_us(heartbeat: &Heartbeat, state: EngineState, now_us: u64) -> Option<u64> {
     if heartbeat.is_cache_incomplete {
         return Some(0);
     }
@@ -190,7 +193,7 @@ pub(super) fn incomplete_since_us(heartbeat: &Heartbeat, state: EngineState, now
 
 impl Replica {
     /// True if a set has the replica's id, or the URL or `HOST:PORT` of its engine.
-    pub(super) fn is_in(&self, set: &NameSet) -> bool {
+    pub(crate) fn is_in(&self, set: &NameSet) -> bool {
         self.id_as_name().is_some_and(|id| set.has_id(id)) || self.addresses().any(|address| set.has_address(address))
     }
 
@@ -282,6 +285,7 @@ impl Replica {
             reports: Reports::None,
             is_cache_known: false,
             incomplete_since_us: None,
+            ignores_resume_points: false,
             is_from_node: false,
             is_gone: false,
             last_report_us: 0,
@@ -315,6 +319,7 @@ impl Replica {
                 is_index_read_only,
                 last_report_us,
                 incomplete_since_us,
+                ignores_resume_points,
                 entries,
                 url,
                 engine,
@@ -350,6 +355,7 @@ impl Replica {
                 reports,
                 is_cache_known: reports == Reports::Current && !is_index_read_only && !is_other_scheme,
                 incomplete_since_us,
+                ignores_resume_points,
                 is_from_node,
                 is_gone,
                 last_report_us,
@@ -413,6 +419,18 @@ impl Replica {
         })
     }
 
+    /// The names in the registration and in the engine's list of models; `None` if there is neither.
+    pub(super) fn listed_names(&self) -> Option<BTreeSet<String>> {
+        let registered = self.model_name().map(|model| [&[model.to_string()], &self.adapters[..]].concat());
+        let listed = self.engine.model_names_and_aliases();
+        (registered.is_some() || listed.is_some()).then(|| registered.into_iter().chain(listed).flatten().collect())
+    }
+
+    /// True if the node can only learn the replica's models with the key of a client.
+    pub(crate) fn needs_key_for_models(&self) -> bool {
+        self.model.is_none() && self.engine.needs_key_for_models()
+    }
+
     /// Like [`Replica::serves`], but for an engine that is down, what it served before.
     pub(crate) fn has_served(&self, name: &str) -> Option<bool> {
         self.serves(name).map(|serves| serves != Serves::No).or_else(|| self.engine.served_before(name))
@@ -427,6 +445,11 @@ impl Replica {
         let age = Duration::from_micros(now_us.saturating_sub(self.last_report_us));
         let since = Instant::now().checked_sub(age + ANNOUNCEMENT_DELAY);
         since.is_none_or(|since| view.down_at.is_none_or(|at| at < since))
+    }
+
+    /// Its name for people: the replica id that gateways get, unless the node contacts the engine by its address.
+    pub(crate) fn name(&self) -> &Arc<str> {
+        if self.engine.may_be_contacted() { &self.engine.id } else { &self.id }
     }
 
     /// False if both the sidecar and the engine have gone, as after scaling down.

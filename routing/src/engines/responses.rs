@@ -124,16 +124,14 @@ impl StoredResponses {
         }
     }
 
-    /// Returns the recorded owner of a response. If some engines can't be queried, waits briefly for a report.
-    async fn recorded_owner(&self, id: &str, engines: &[Arc<Engine>]) -> Option<Arc<Engine>> {
-        let may_be_reported = engines.iter().any(|engine| !engine.may_be_contacted());
-        let deadline = Instant::now() + REPORT_WAIT;
+    /// Returns the recorded owner of a response, and waits for its report until the deadline.
+    async fn recorded_owner(&self, id: &str, engines: &[Arc<Engine>], deadline: Instant) -> Option<Arc<Engine>> {
         loop {
             let new_owner = self.has_new_owner.notified();
             if let Some(owner) = self.owners.get(id) {
                 return engines.iter().find(|engine| engine.id == owner).cloned();
             }
-            if !may_be_reported || Instant::now() >= deadline {
+            if Instant::now() >= deadline {
                 return None;
             }
             _ = tokio::time::timeout_at(deadline, new_owner).await;
@@ -151,7 +149,10 @@ impl StoredResponses {
         if !is_id(id) {
             return None;
         }
-        if let Some(owner) = self.recorded_owner(id, &engines).await {
+        let reported_by = Instant::now() + REPORT_WAIT;
+        let may_ask_all = engines.iter().all(|engine| engine.may_be_contacted());
+        let asks_at = if may_ask_all { Instant::now() } else { reported_by };
+        if let Some(owner) = self.recorded_owner(id, &engines, asks_at).await {
             return Some(owner);
         }
         let ask = |engine: Arc<Engine>| async move {
@@ -161,9 +162,12 @@ impl StoredResponses {
             let has_response = engine.probe_with(client, authorization)?.has_response(id).await;
             has_response.then_some(engine)
         };
-        let answers = futures::stream::iter(engines).map(ask).buffer_unordered(MAX_REQUESTS_PER_SEARCH);
+        let answers = futures::stream::iter(engines.clone()).map(ask).buffer_unordered(MAX_REQUESTS_PER_SEARCH);
         let mut owners = answers.filter_map(std::future::ready);
-        let owner = tokio::time::timeout(TIMEOUT, owners.next()).await.ok()??;
+        let Ok(Some(owner)) = tokio::time::timeout(TIMEOUT, owners.next()).await else {
+            // An engine may refuse the query, and the report may still arrive.
+            return self.recorded_owner(id, &engines, reported_by).await;
+        };
         self.remember(id, &owner.id);
         Some(owner)
     }

@@ -1,4 +1,4 @@
-//! Finds the setups for separate prefill and decode that can't work. See docs/router/separate-prefill.md.
+//! Finds the setups for separate prefill and decode that can't work. See docs/separate-prefill.md.
 
 use crate::engines::config::EngineConfig;
 use crate::engines::engine::features::PrefillProblem;

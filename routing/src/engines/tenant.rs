@@ -6,25 +6,25 @@ mod tests;
 use crate::ReadIndex;
 use crate::engines::client_keys::ClientKeys;
 use crate::engines::config::{DEFAULT_POOL, EngineConfig};
+use crate::engines::gateway_requests::GatewayRequests;
 use crate::engines::inventory::{Inventory, Pools, RegistrationsVersion};
 use crate::engines::large_pool::LARGE;
+use crate::engines::ledgers::Ledgers;
 use crate::engines::models::Models;
 use crate::engines::pool::Replica;
-use crate::engines::repeats::Repeats;
 use crate::engines::responses::StoredResponses;
 use crate::engines::retries::{FailedDeliveries, RetryBudgets};
 use crate::engines::role_problems::{RoleProblems, UsedFrontends};
 use crate::engines::service::Service;
 use crate::engines::silent_requests::SilentRequests;
 use crate::engines::waking::Waking;
-use crate::pick::{
-    Assignment, Candidate, Choice, EngineQueue, Estimate, Ledger, Measured, Progress, Request, RequestId, Role, Wait,
-};
+use crate::pick::{Assignment, Candidate, EngineQueue, Ledger, Measured, Progress, Request, RequestId, Role};
 use arc_swap::ArcSwap;
 use hashbrown::{HashMap, HashSet};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use prefixd_net::http_client::HttpClient;
 use std::cell::LazyCell;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -35,6 +35,9 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 /// Minimum interval between refreshes of the pools. It grows with the number of replicas, to limit the CPU time.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 const REFRESH_INTERVAL_PER_REPLICA: Duration = Duration::from_micros(250);
+/// Limit and interval of [`Tenant::wait_for_addresses`].
+const MAX_DNS_WAIT: Duration = Duration::from_secs(1);
+const DNS_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Rate limit of [`Tenant::refresh_early`] for each tenant, because a refresh runs on a thread that all tenants share.
 const MAX_EARLY_REFRESHES_PER_SECOND: u32 = 10;
 
@@ -42,10 +45,9 @@ const MAX_EARLY_REFRESHES_PER_SECOND: u32 = 10;
 pub(crate) struct Tenant {
     pub(crate) name: Arc<str>,
     pub(crate) inventory: Inventory,
-    /// The work of all replicas of the tenant, so that a replica in several pools has one queue.
-    pub(crate) ledger: Mutex<Ledger>,
-    /// Locked before the ledger.
-    pub(crate) repeats: Mutex<Repeats>,
+    pub(crate) ledgers: Ledgers,
+    /// Locked after a ledger.
+    pub(crate) gateway_requests: Mutex<GatewayRequests>,
     pub(crate) responses: StoredResponses,
     /// Client for the calls that requests wait for.
     pub(crate) client: HttpClient,
@@ -80,8 +82,8 @@ impl Tenant {
             name: name.into(),
             inventory,
             client_keys: ClientKeys::default(),
-            ledger: Mutex::new(Ledger::new(config.tuning, config.memory.reservation_bytes())),
-            repeats: Mutex::default(),
+            ledgers: Ledgers::new(config.tuning, config.memory.reservation_bytes()),
+            gateway_requests: Mutex::default(),
             responses: StoredResponses::new(config.memory.stored_response_bytes()),
             client: HttpClient::default(),
             retries: RetryBudgets::default(),
@@ -132,54 +134,62 @@ impl Tenant {
     }
 
     /// Cluster time in microseconds.
-    pub(super) fn now_us(&self) -> u64 {
+    pub(crate) fn now_us(&self) -> u64 {
         (self.index)().now_us
     }
 
-    /// See [`Ledger::admit`] and [`Ledger::take_estimates`].
-    pub(crate) fn admit(
-        &self,
-        request: &Request,
-        candidates: &[Candidate],
-    ) -> Result<Option<(Choice, Vec<Estimate>)>, Wait> {
-        let pools = self.pools();
-        let index = (self.index)();
-        let is_cached = |key: &str, adapter: &str, block| pools.has_block(&index, key, adapter, block);
-        let mut ledger = self.ledger.lock();
-        let choice = ledger.admit(index.now_us, request, candidates, is_cached)?;
-        Ok(choice.map(|choice| (choice, ledger.take_estimates())))
+    /// Locks the ledger that has the candidates of a request.
+    pub(crate) fn ledger_for(&self, request: &Request, candidates: &[Candidate]) -> MutexGuard<'_, Ledger> {
+        self.ledgers.lock(candidates.iter().map(|candidate| &candidate.replica), request.claim.pool)
+    }
+
+    /// Locks the ledger that has the replicas of an assignment.
+    pub(crate) fn ledger_of(&self, assignment: &Assignment) -> MutexGuard<'_, Ledger> {
+        self.ledgers.lock([&assignment.replica].into_iter().chain(&assignment.decoder), assignment.request.claim.pool)
+    }
+
+    /// Returns the test for blocks that [`Ledger::choose`] needs. Call it before locking a ledger, which a refresh of
+    /// the pools locks too.
+    pub(crate) fn cache_test(&self) -> impl Fn(&str, &str, u64) -> bool + use<> {
+        let (pools, index) = (self.pools(), (self.index)());
+        move |key, adapter, block| pools.has_block(&index, key, adapter, block)
     }
 
     /// See [`Ledger::shortlist`].
     pub(crate) fn shortlist(&self, request: &Request, candidates: &[Candidate], count: usize) -> Vec<usize> {
-        self.ledger.lock().shortlist((self.index)().now_us, request, candidates, count)
+        self.ledger_for(request, candidates).shortlist(self.now_us(), request, candidates, count)
     }
 
     /// See [`Ledger::assign`].
     pub(crate) fn assign(&self, assignment: Assignment) {
-        let now_us = (self.index)().now_us;
-        self.ledger.lock().assign(now_us, assignment);
+        let now_us = self.now_us();
+        self.ledger_of(&assignment).assign(now_us, assignment);
     }
 
     /// See [`Ledger::measured`].
-    pub(crate) fn measured(&self, replica: &str) -> Measured {
-        self.ledger.lock().measured((self.index)().now_us, replica).unwrap_or_default()
+    pub(crate) fn measured(&self, replica: &Arc<str>) -> Measured {
+        self.ledgers.of(replica).measured(self.now_us(), replica).unwrap_or_default()
     }
 
     /// See [`Ledger::engine_queue`].
     pub(crate) fn engine_queue(&self, replica: &Replica) -> EngineQueue {
         let now_us = self.now_us();
-        self.ledger.lock().engine_queue(now_us, &replica.key, replica.slots)
+        self.ledgers.of(&replica.key).engine_queue(now_us, &replica.key, replica.slots)
     }
 
     /// See [`Ledger::tokens_ahead`].
     pub(crate) fn tokens_ahead(&self, replica: &Replica, id: RequestId) -> u32 {
-        self.ledger.lock().tokens_ahead(&replica.key, id)
+        self.ledgers.of(&replica.key).tokens_ahead(&replica.key, id)
     }
 
-    /// See [`Ledger::update`].
-    pub(crate) fn update(&self, id: RequestId, progress: &Progress) {
-        self.ledger.lock().update((self.index)().now_us, id, progress);
+    /// See [`Ledger::update`]. All ledgers are searched without the key of one of the request's replicas, or if that
+    /// replica has been forgotten.
+    pub(crate) fn update(&self, replica: Option<&Arc<str>>, id: RequestId, progress: &Progress) {
+        let has_request = |ledger: &MutexGuard<'_, Ledger>| ledger.has_ended(id).is_some();
+        let of_replica = replica.map(|key| self.ledgers.of(key)).filter(has_request);
+        if let Some(mut ledger) = of_replica.or_else(|| self.ledgers.each().find(has_request)) {
+            ledger.update(self.now_us(), id, progress);
+        }
     }
 
     /// Refreshes the pools and the ledger, and judges the progress of the engines. A prompt in the index is progress
@@ -187,13 +197,17 @@ impl Tenant {
     pub(super) fn maintain(&self) {
         let pools = self.refreshed_pools(1);
         let index = (self.index)();
-        self.ledger.lock().maintain(index.now_us, |key, adapter, block| pools.has_block(&index, key, adapter, block));
-        let working = self.ledger.lock().take_working();
+        let (mut working, mut repeated) = (Vec::new(), Vec::new());
+        for mut ledger in self.ledgers.each() {
+            ledger.maintain(index.now_us, |key, adapter, block| pools.has_block(&index, key, adapter, block));
+            working.append(&mut ledger.take_working());
+            repeated.append(&mut ledger.take_repeated_tokens());
+        }
+        self.ledgers.share_limits();
         let now = Instant::now();
         for replica in working.iter().filter_map(|key| pools.by_key.get(key)) {
             replica.engine.record_token();
         }
-        let repeated = self.ledger.lock().take_repeated_tokens();
         for (key, tokens) in repeated {
             if let Some(replica) = pools.known.iter().find(|replica| replica.key == key) {
                 replica.engine.discount_hits(replica.rank, tokens);
@@ -203,7 +217,10 @@ impl Tenant {
         for engine in self.inventory.engines() {
             // A prefill that blocks the probes may also delay the events of its blocks.
             let is_blocked = engine.health().has_timed_out();
-            let prefill_tokens = || self.ledger.lock().longest_prefill(&format!("{}/", engine.id), is_blocked);
+            let prefill_tokens = || {
+                let prefix = format!("{}/", engine.id);
+                self.ledgers.each().map(|ledger| ledger.longest_prefill(&prefix, is_blocked)).max().unwrap_or(0)
+            };
             let has_working_peer = || match engine.base_model() {
                 Some(model) => working_models.contains(&Some(model)) || working_models.contains(&None),
                 None => !working_models.is_empty(),
@@ -212,6 +229,18 @@ impl Tenant {
             self.models.record(&engine);
         }
         self.failed_deliveries.expire();
+        if self.gateway_requests.lock().is_sweep_due() {
+            self.sweep_gateway_requests();
+        }
+    }
+
+    fn sweep_gateway_requests(&self) {
+        let mut unknown: Vec<RequestId> = self.gateway_requests.lock().open().map(|(_, request)| request.id).collect();
+        let mut ends = HashMap::new();
+        for ledger in self.ledgers.each().filter(|ledger| ledger.usage().requests > 0) {
+            unknown.retain(|id| ledger.has_ended(*id).map(|has_ended| ends.insert(*id, has_ended)).is_none());
+        }
+        self.gateway_requests.lock().sweep(|id| ends.get(&id).copied());
     }
 
     /// Has the pools refreshed before their next use.
@@ -223,6 +252,21 @@ impl Tenant {
     pub(crate) fn fresh_pools(&self) -> Arc<Pools> {
         self.refresh(&mut self.refreshed_at.lock());
         self.pools.load_full()
+    }
+
+    /// Waits for the first addresses of a tenant whose engines all have host names. Its first request would otherwise
+    /// find no engine, because the node only begins to resolve the names at that request.
+    pub(crate) async fn wait_for_addresses(&self) {
+        let hosts = &self.inventory.hosts;
+        if self.pools().len() > 0 || !hosts.has_name_younger_than(MAX_DNS_WAIT) {
+            return;
+        }
+        let started = Instant::now();
+        while !hosts.are_resolved() && started.elapsed() < MAX_DNS_WAIT {
+            tokio::time::sleep(DNS_POLL_INTERVAL).await;
+        }
+        // The names may also have been resolved just after the pools were built.
+        self.fresh_pools();
     }
 
     /// Refreshes the pools if the registrations have changed, so that a request finds an engine that has just
@@ -269,7 +313,7 @@ impl Tenant {
         let mut finishing = Vec::new();
         for replica in &self.pools.load().known {
             let is_draining = matches!(replica.engine.service(), Service::Draining(_));
-            if is_draining && self.ledger.lock().work(self.now_us(), &replica.key).tracked_tokens > 0.0 {
+            if is_draining && self.ledgers.of(&replica.key).work(self.now_us(), &replica.key).tracked_tokens > 0.0 {
                 finishing.push(Arc::clone(replica));
             }
         }
@@ -291,16 +335,27 @@ impl Tenant {
             }
         }
         let now_us = self.now_us();
-        let mut updates = Vec::new();
+        self.ledgers.retain(now_us, |key| keys.contains(key));
+        let mut hashes = Vec::with_capacity(replicas.len());
+        let mut keys_by_hash: BTreeMap<u64, Vec<&Arc<str>>> = BTreeMap::new();
         for replica in replicas {
             let pool = pool_names.get(&*replica.key).copied().unwrap_or(DEFAULT_POOL);
             let model = replica.base_model().unwrap_or_default();
             let pool = xxh3_64_with_seed(model.as_bytes(), xxh3_64(pool.as_bytes()));
-            updates.push((&replica.key, pool, replica.current_load(now_us), replica.engine.reading(replica.rank)));
+            hashes.push(pool);
+            // Replicas whose models are unknown may have different ones.
+            if !model.is_empty() {
+                keys_by_hash.entry(pool).or_default().push(&replica.key);
+            }
         }
-        let mut ledger = self.ledger.lock();
-        ledger.retain(now_us, |key| keys.contains(key));
-        for (key, pool, load, reading) in updates {
+        // Gathers each pool in one ledger. In two it would have two states, of which a later merge keeps only one.
+        for (pool, keys) in keys_by_hash {
+            drop(self.ledgers.lock(keys, pool));
+        }
+        for (replica, pool) in replicas.iter().zip(hashes) {
+            let (key, load, reading) =
+                (&replica.key, replica.current_load(now_us), replica.engine.reading(replica.rank));
+            let mut ledger = self.ledgers.lock([key], pool);
             ledger.set_pool(key, pool);
             if let Some(load) = load {
                 ledger.report(key, load);

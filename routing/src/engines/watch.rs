@@ -39,7 +39,7 @@ pub(super) async fn watch(
     let resolve = async {
         loop {
             tenant.inventory.resolve().await;
-            tokio::time::sleep(TICK).await;
+            _ = tokio::time::timeout(TICK, tenant.inventory.hosts.has_new_name.notified()).await;
         }
     };
     let poll = async {
@@ -51,6 +51,9 @@ pub(super) async fn watch(
             let mut engines = tenant.inventory.engines();
             for fault in engines.iter().filter_map(|engine| engine.take_new_fault()) {
                 outbox.publish(&tenant.name, || Kind::Health(fault));
+            }
+            for engine in &engines {
+                metrics.add(engine.take_stated_hits());
             }
             engines.retain(|engine| engine.may_be_contacted());
             for engine in due_for_probe(&engines, tenant.waking.is_active()) {

@@ -15,7 +15,9 @@ pub(crate) struct BlockScheme {
     pub(crate) block_tokens: u32,
     /// Adapter; empty for the base model.
     pub(crate) adapter: Arc<str>,
-    /// Hash of the model and the other fields, which is the same on all nodes. Tenants can't make theirs collide.
+    /// Digest of the node's tokenizer files; 0 if it has none.
+    pub(crate) tokenizer: u64,
+    /// Hash of the model and the first three fields, which is the same on all nodes. Tenants can't make theirs collide.
     pub(super) scope: u64,
 }
 
@@ -28,7 +30,12 @@ impl BlockScheme {
             hasher.update(name);
         }
         let scope = hasher.finalize().first_chunk().map_or(0, |first| u64::from_be_bytes(*first));
-        Self { tenant, block_tokens, adapter: adapter.into(), scope }
+        Self { tenant, block_tokens, adapter: adapter.into(), tokenizer: 0, scope }
+    }
+
+    /// The scope of tokenized turns, which are of no use once the tokenizer files have changed.
+    pub(super) fn scope_of_turns(&self) -> u64 {
+        self.scope ^ self.tokenizer
     }
 
     /// The scheme for prompts that begin with a text which their digests omit. They only continue each other.

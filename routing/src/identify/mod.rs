@@ -8,12 +8,15 @@
 //!
 //! This module stores digests and hashes, but no text, and shares turns and placements with the other nodes.
 
+pub(crate) mod accuracy;
 pub(crate) mod blocks;
+mod lengths;
 mod placements;
 mod recent_prompts;
 mod system_prompts;
 mod turns;
 
+pub(crate) use lengths::BYTES_PER_TOKEN;
 pub(crate) use placements::{Outcome, Placed, PreviousTurn, SentPrefix};
 
 use crate::MemoryLimits;
@@ -24,6 +27,7 @@ use crate::recent::FixedRecent;
 use crate::request::prompt::{Content, Digest, Prompt, Role, Sequence};
 use crate::tokenize::tokens::Tokens;
 use crate::tokenize::{PromptTokenizer, Target};
+use accuracy::Accuracy;
 use blocks::BlockScheme;
 use placements::Placements;
 use prefixd_routing_protocols::live::{self, Sighting, update::Kind};
@@ -36,8 +40,6 @@ use tokio::time::Instant;
 use turns::{Recognized, Turns};
 use xxhash_rust::xxh3::xxh3_128;
 
-/// Bytes of text for each token, for prompts that couldn't be tokenized.
-pub(crate) const BYTES_PER_TOKEN: usize = 4;
 /// Factor by which a prompt may have more tokens than estimated, for the comparison with an engine's context length.
 pub(crate) const ESTIMATE_MARGIN: f64 = 1.25;
 /// Upper bound of the estimate. Longer prompts don't fit into the context of most models, and a request can declare any
@@ -172,6 +174,7 @@ pub(crate) enum Coverage {
 /// Recognizes the prompts of all tenants, within one limit of memory.
 pub(crate) struct Identifier {
     pub(crate) tokenizer: PromptTokenizer,
+    pub(crate) accuracy: Accuracy,
     turns: Arc<Turns>,
     placements: Placements,
     recent: RecentPrompts,
@@ -191,6 +194,7 @@ impl Identifier {
         let turns = Arc::new(Turns::new(memory.turn_bytes(), outbox.clone()));
         Self {
             tokenizer,
+            accuracy: Accuracy::new(outbox.clone()),
             turns,
             placements: Placements::new(memory.placement_bytes()),
             recent: RecentPrompts::default(),
@@ -212,14 +216,13 @@ impl Identifier {
         is_missing: impl Fn(&PromptBlocks) -> bool,
     ) -> Identified {
         let Demand { need, deadline, gateway_id } = demand;
-        let scope = scheme.scope;
         let turns = Arc::clone(&self.turns);
         let given = |sequence: &Sequence| match &sequence.content {
             Content::TokenIds(ids) => Some(Tokens::exact(Arc::clone(ids)).truncated(prompt.truncation)),
             _ => None,
         };
         if let Some(tokens) = prompt.sequences.iter().map(given).collect() {
-            return remember(&turns, scope, scheme, prompt, tokens);
+            return remember(&turns, scheme, prompt, tokens);
         }
         let mut sequences = Vec::with_capacity(prompt.sequences.len());
         let mut is_enough = need != Need::TokenIds;
@@ -267,7 +270,7 @@ impl Identifier {
             if is_in_background && is_new_question {
                 tokio::time::sleep(HEAD_START).await;
             }
-            Some(remember(&turns, scope, &scheme, &prompt, tokens.await?))
+            Some(remember(&turns, &scheme, &prompt, tokens.await?))
         });
         if is_in_background {
             return Identified { sequences, tokens: None, tokenized: None, rest: Some(work) };
@@ -306,7 +309,7 @@ impl Identifier {
 
     /// Describes a sequence without tokenizing it.
     fn recognize(&self, scheme: &BlockScheme, prompt: &Prompt, sequence: &Sequence, now_us: u64) -> Recognized {
-        let found = self.turns.find(scheme.scope, sequence, scheme.block_tokens);
+        let found = self.turns.find(scheme.scope_of_turns(), sequence, scheme.block_tokens);
         let Some(mut recognized) = found.filter(|_| prompt.truncation.is_none()) else {
             return Recognized::unknown(sequence);
         };
@@ -384,7 +387,7 @@ impl Identifier {
     /// stored for this replica, and only until they leave its list.
     fn record_recent(&self, scheme: &BlockScheme, sequence: &Sequence, known: &PromptBlocks, replica: &Replica) {
         let is_token_ids = matches!(sequence.content, Content::TokenIds(_));
-        let mut key = turns::last_key(scheme.scope, &sequence.digests);
+        let mut key = turns::last_key(scheme.scope_of_turns(), &sequence.digests);
         if is_token_ids {
             // Each replica has its own entry, so that removing it doesn't affect another replica with the same prompt.
             key.1 ^= xxh3_128(replica.key.as_bytes());
@@ -462,7 +465,7 @@ fn read_digest(bytes: &[u8]) -> Option<Digest> {
 
 /// Hashes the first sequences of a prompt, and remembers those that were tokenized. The length of the others is
 /// estimated from theirs.
-fn remember(turns: &Turns, scope: u64, scheme: &BlockScheme, prompt: &Prompt, tokens: Vec<Tokens>) -> Identified {
+fn remember(turns: &Turns, scheme: &BlockScheme, prompt: &Prompt, tokens: Vec<Tokens>) -> Identified {
     let mut sequences = Vec::new();
     let mut bytes = 0;
     let mut count = 0;
@@ -473,7 +476,7 @@ fn remember(turns: &Turns, scope: u64, scheme: &BlockScheme, prompt: &Prompt, to
         count += known.tokens as usize;
         let unchanged_tokens = match sequence.content {
             Content::TokenIds(_) => None,
-            _ => turns.insert(scope, prompt, sequence, tokens, known.clone(), scheme.block_tokens),
+            _ => turns.insert(scheme.scope_of_turns(), prompt, sequence, tokens, known.clone(), scheme.block_tokens),
         };
         if prompt.sequences.len() == 1 && known.is_exact && known.is_complete {
             tokenized = Some(Tokenized { tokens: known.tokens, unchanged_tokens });

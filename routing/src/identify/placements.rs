@@ -3,7 +3,7 @@
 
 use crate::identify::{Key, read_digest};
 use crate::recent::Recent;
-use crate::request::prompt::Digests;
+use crate::request::prompt::{Digests, SectionKind};
 use prefixd_routing_protocols::live::{self, Placement, Sighting};
 use std::cmp::Reverse;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -63,6 +63,8 @@ pub(crate) struct SentPrefix {
     pub(crate) replica: Arc<str>,
     /// The prefix's share of the prompt's text.
     pub(crate) share: f64,
+    /// The same with the answer that follows the prefix, which the replica has probably generated.
+    pub(crate) answered_share: f64,
     /// Cluster time in microseconds.
     pub(crate) sent_us: u64,
     /// While that of the prefix is pending, the result for the longest shorter prefix that has one.
@@ -221,9 +223,16 @@ impl Placements {
                     Some(longer) if longer.sighting == Sighting::Pending => longer.sighting = *sighting,
                     Some(_) => {}
                     None => {
-                        let share = bytes as f64 / digests.end.bytes.max(1) as f64;
+                        let [share, answered_share] = [bytes, end_of_answer(digests, bytes)]
+                            .map(|end| end as f64 / digests.end.bytes.max(1) as f64);
                         let replica = Arc::clone(replica);
-                        found.push(SentPrefix { replica, share, sent_us: *sent_us, sighting: *sighting });
+                        found.push(SentPrefix {
+                            replica,
+                            share,
+                            answered_share,
+                            sent_us: *sent_us,
+                            sighting: *sighting,
+                        });
                     }
                 }
             }
@@ -260,6 +269,18 @@ fn sampled(scope: u64, digests: &Digests, at_end: usize) -> impl Iterator<Item =
         at + at_end >= count || is_power_of_two || checkpoint.messages == Some(1)
     })
     .map(move |(_, checkpoint)| ((scope, checkpoint.digest), checkpoint.bytes))
+}
+
+/// The end of the answer that begins at a position in a chat's text; that position if there is none. A template may drop
+/// reasoning, and a last answer is one that the client has begun.
+fn end_of_answer(digests: &Digests, start: usize) -> usize {
+    let sections = &digests.sections;
+    match &sections[sections.partition_point(|section| (section.end_bytes as usize) < start)..] {
+        [question, answer, _, ..] if question.end_bytes as usize == start && answer.kind == SectionKind::Assistant => {
+            answer.end_bytes as usize
+        }
+        _ => start,
+    }
 }
 
 #[cfg(test)]

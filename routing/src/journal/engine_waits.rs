@@ -70,14 +70,14 @@ pub(super) fn sample(
         let queue = tenant.engine_queue(&replica);
         let is_suspended = engine.condition().is_suspended();
         let is_silent = engine.health().unexplained_silence(Instant::now()) >= HANGING_SILENCE;
-        let waiting_share = times.waiting_share(now_us, &engine.id);
+        let waiting_share = times.waiting_share(now_us, replica.name());
         let state = Sample {
             now_us,
             interval_us,
             queue,
             slots: replica.slots,
             waiting_share,
-            newest_answered_us: times.newest_answered_us(&engine.id),
+            newest_answered_us: times.newest_answered_us(replica.name()),
             is_suspended,
             is_silent,
         };

@@ -37,6 +37,9 @@ pub(crate) struct Evidence {
     pub(crate) chosen_tokens: u32,
     pub(crate) best_tokens: u32,
     pub(crate) best_candidate_tokens: u32,
+    /// Tokens beyond `chosen_tokens` that the replica has received so recently that the index can't show them yet.
+    #[serde(default)]
+    pub(crate) unreported_tokens: u32,
     /// Set when the tokens have arrived, which may be after the choice.
     #[serde(skip)]
     pub(crate) tokenized: Arc<OnceLock<Tokenized>>,

@@ -17,9 +17,11 @@ const MIN_FAILURES: u64 = 2;
 /// Clients choose the names of models, so further names in an interval count as one.
 const MAX_MODELS: usize = 256;
 
-/// The outcomes by the start of their interval, and then by model.
+type TenantAndModel = [Option<Arc<str>>; 2];
+
+/// The outcomes by the start of their interval.
 #[derive(Default)]
-pub(super) struct RecentFailures(BTreeMap<u64, BTreeMap<Option<Arc<str>>, Outcomes>>);
+pub(super) struct RecentFailures(BTreeMap<u64, BTreeMap<TenantAndModel, Outcomes>>);
 
 #[derive(Default)]
 struct Outcomes {
@@ -39,8 +41,9 @@ impl RecentFailures {
         }
         self.0.retain(|start_s, _| is_in_window(now_s, *start_s));
         let models = self.0.entry(now_s - now_s % INTERVAL_SECONDS).or_default();
-        let has_row = models.len() < MAX_MODELS || models.contains_key(&record.model);
-        let outcomes = models.entry(record.model.clone().filter(|_| has_row)).or_default();
+        let key = [record.tenant.clone(), record.model.clone()];
+        let has_row = models.len() < MAX_MODELS || models.contains_key(&key);
+        let outcomes = models.entry(if has_row { key } else { [None, None] }).or_default();
         outcomes.requests += 1;
         if record.waits.total_us() >= LONG_WAIT_US
             && let Some((cause, _)) = record.waits.longest()
@@ -55,25 +58,28 @@ impl RecentFailures {
 
     /// One finding for each model that fails.
     pub(super) fn failure_findings(&self, now_s: u64) -> Vec<Finding> {
-        self.sums(now_s).into_iter().filter_map(|(model, sum)| sum.failure_finding(model)).collect()
+        self.sums(now_s, true)
+            .into_iter()
+            .filter_map(|([tenant, model], sum)| sum.failure_finding(tenant, model))
+            .collect()
     }
 
     /// One finding for each model whose requests wait long. `waiting` has the requests that haven't ended.
     pub(super) fn wait_findings(&self, now_s: u64, waiting: &[Group]) -> Vec<Finding> {
-        let mut sums = self.sums(now_s);
+        let mut sums = self.sums(now_s, false);
         for group in waiting {
-            let sum = sums.entry(group.model.as_deref()).or_default();
+            let sum = sums.entry([None, group.model.as_deref()]).or_default();
             sum.requests += group.long_waits;
             *sum.long_waits.entry(group.cause).or_default() += group.long_waits;
         }
-        sums.into_iter().filter_map(|(model, sum)| sum.wait_finding(model)).collect()
+        sums.into_iter().filter_map(|([_, model], sum)| sum.wait_finding(model)).collect()
     }
 
-    fn sums(&self, now_s: u64) -> BTreeMap<Option<&str>, Outcomes> {
-        let mut sums: BTreeMap<Option<&str>, Outcomes> = BTreeMap::new();
+    fn sums(&self, now_s: u64, is_by_tenant: bool) -> BTreeMap<[Option<&str>; 2], Outcomes> {
+        let mut sums: BTreeMap<_, Outcomes> = BTreeMap::new();
         for (_, models) in self.0.iter().filter(|(start_s, _)| is_in_window(now_s, **start_s)) {
-            for (model, outcomes) in models {
-                let sum = sums.entry(model.as_deref()).or_default();
+            for ([tenant, model], outcomes) in models {
+                let sum = sums.entry([tenant.as_deref().filter(|_| is_by_tenant), model.as_deref()]).or_default();
                 sum.requests += outcomes.requests;
                 sum.failures += outcomes.failures;
                 for (cause, count) in &outcomes.long_waits {
@@ -107,10 +113,10 @@ impl Outcomes {
         Some(Finding::new(Severity::Degraded, codes::LONG_WAITS, problem, cause.fix()))
     }
 
-    fn failure_finding(&self, model: Option<&str>) -> Option<Finding> {
+    fn failure_finding(&self, tenant: Option<&str>, model: Option<&str>) -> Option<Finding> {
         let Self { requests, failures, latest_failure, .. } = self;
         let latest = latest_failure.as_ref().filter(|_| self.is_notable(*failures))?;
-        let of_model = describe(model);
+        let of_model = describe(model) + &of_tenant(tenant);
         let error = latest.error.as_deref()?;
         let cause = latest.failure_cause()?;
         let problem = format!(
@@ -124,6 +130,11 @@ impl Outcomes {
 
 fn describe(model: Option<&str>) -> String {
     model.map(|name| format!(" for the model {name:?}")).unwrap_or_default()
+}
+
+/// Names a tenant after one of its models or engines, unless it is the usual one.
+pub(crate) fn of_tenant(tenant: Option<&str>) -> String {
+    tenant.filter(|name| *name != "default").map(|name| format!(" of the tenant {name:?}")).unwrap_or_default()
 }
 
 fn is_in_window(now_s: u64, start_s: u64) -> bool {
@@ -155,6 +166,21 @@ mod tests {
         assert_eq!(fixes(&queued, &[]), ["add prefill engines"]);
         let held = Group { cause: WaitCause::NoEngine, requests: 2, long_waits: 2, ..Group::default() };
         assert_eq!(fixes(&slow, &[held]), ["start an engine for the model"]);
+    }
+
+    #[test]
+    fn a_busy_tenant_hides_no_outage_of_another_and_a_users_wrong_key_is_none() {
+        let mut recent = RecentFailures::default();
+        for (tenant, error, count) in [("busy", None, 100), ("small", Some("503"), 3), ("keys", Some("401"), 3)] {
+            let tenant = Some(tenant.into());
+            let one = RequestRecord { tenant, is_reported: true, ..(*record("m", error, Some("alice"))).clone() };
+            for _ in 0..count {
+                recent.add(0, &Arc::new(one.clone()));
+            }
+        }
+        let findings = recent.failure_findings(0);
+        assert_eq!(findings.len(), 1);
+        assert!(findings[0].problem.contains(r#"3 of the last 3 for the model "m" of the tenant "small""#));
     }
 
     #[test]

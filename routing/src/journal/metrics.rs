@@ -1,4 +1,4 @@
-//! Metrics of the requests at this node's proxy. Where OpenTelemetry's semantic conventions for generative AI have a
+//! Metrics of the requests that this node has recorded. Where OpenTelemetry's semantic conventions for generative AI have a
 //! name, it is used in its Prometheus form.
 
 use crate::journal::record::{Cause, RequestRecord};
@@ -17,7 +17,8 @@ use strum::VariantArray;
 
 /// Maximum number of label sets of a histogram. Further label sets are aggregated under the label value [`OTHER`].
 const MAX_SERIES: usize = 256;
-/// The same for the counters of engines and keys. Clients can't choose these labels, so the limit is only a safeguard.
+/// The same for the counters of engines and of the token file's keys. Clients can't choose these labels, so the limit is
+/// only a safeguard. The clients that gateways name have the lower limit.
 const MAX_COUNTERS: usize = 1 << 16;
 const OTHER: &str = "other";
 /// Seconds without a request after which a label set is dropped.
@@ -141,7 +142,11 @@ impl RequestMetrics {
         for engine in record.engine_without_failure().into_iter().chain(&record.prefill_engine) {
             self.engines.get(now_s, Arc::clone(engine), || OTHER.into()).requests += 1;
         }
-        *self.keys.get(now_s, record.key.clone().unwrap_or_default(), || OTHER.into()) += totals;
+        let mut key = record.key.clone().unwrap_or_default();
+        if record.is_reported && self.keys.0.len() >= MAX_SERIES && !self.keys.0.contains_key(&key) {
+            key = OTHER.into();
+        }
+        *self.keys.get(now_s, key, || OTHER.into()) += totals;
         for computed in &record.computed {
             self.causes[computed.cause as usize] += u64::from(computed.tokens);
         }
@@ -188,19 +193,19 @@ impl RequestMetrics {
         let all = [&self.answered, &self.failed];
         histograms(
             "gen_ai_server_time_to_first_token_seconds",
-            "Time from the arrival of a request to the first token of its stream",
+            "Time from the arrival of a request to its first token. Recorded only for streams",
             &answered,
             |times| &times.first_token,
         )?;
         histograms(
             "gen_ai_server_time_per_output_token_seconds",
-            "Mean time between the tokens of a stream",
+            "Mean time between the tokens of a stream, or between its chunks if it has no usage",
             &answered,
             |times| &times.per_token,
         )?;
         histograms(
             "gen_ai_server_request_duration_seconds",
-            "Time from the arrival of a request to its end",
+            "Time from the arrival of a request to the end of its response",
             &all,
             |times| &times.duration,
         )?;
@@ -217,16 +222,11 @@ impl RequestMetrics {
         let engines = |count: fn(&Totals) -> u64| {
             self.engines.0.iter().map(move |(id, (totals, _))| ([("engine", &**id)], count(totals)))
         };
-        counters(
-            encoder,
-            "prefixd_engine_requests",
-            "Attempts of the proxy, by engine",
-            engines(|totals| totals.requests),
-        )?;
+        counters(encoder, "prefixd_engine_requests", "Attempts sent to the engine", engines(|totals| totals.requests))?;
         counters(
             encoder,
             "prefixd_engine_errors",
-            "Attempts that an engine failed or refused",
+            "Attempts that the engine failed or rejected, excluding invalid requests",
             engines(|totals| totals.errors),
         )?;
         let by_key = |counts: fn(&Totals) -> [u64; 3]| {
@@ -239,11 +239,13 @@ impl RequestMetrics {
             samples
         };
         let tokens = by_key(|totals| [totals.prompt_tokens, totals.cached_tokens, totals.output_tokens]);
-        counters(encoder, "prefixd_key_tokens", "Tokens of the answered requests, by the name of their key", tokens)?;
+        let help = "Tokens of answered requests, by key name and type: input, cached (a subset of input) or output";
+        counters(encoder, "prefixd_key_tokens", help, tokens)?;
         let estimated = by_key(|totals| {
             [totals.estimated_prompt_tokens, totals.unconfirmed_tokens, totals.estimated_output_tokens]
         });
-        counters(encoder, "prefixd_key_estimated_tokens", "The part of a key's tokens that is estimated", estimated)?;
+        let help = "The part of prefixd_key_tokens_total that is estimated";
+        counters(encoder, "prefixd_key_estimated_tokens", help, estimated)?;
         let causes = Cause::ALL.map(|cause| ([("cause", cause.as_str())], self.causes[cause as usize]));
         counters(encoder, "prefixd_computed_tokens", "Prompt tokens that the engines computed, by cause", causes)?;
         let Totals { cached_tokens, round_robin_tokens, saved_by_twice_the_cache, .. } = self.totals;
@@ -254,7 +256,7 @@ impl RequestMetrics {
         counters(
             encoder,
             "prefixd_estimated_cached_tokens",
-            "Prompt tokens that another setup would have found cached",
+            "Estimate of the prompt tokens that would have been cached with round_robin or with twice_the_cache",
             setups,
         )
     }
@@ -274,5 +276,13 @@ mod tests {
         }
         assert_eq!(metrics.engines.0.len(), 5_000);
         assert_eq!(metrics.keys.0.len(), 5_000);
+        for name in ["alice", "bob"] {
+            metrics.add(
+                0,
+                &RequestRecord { key: Some(name.into()), is_reported: true, ..RequestRecord::default() },
+                Totals::default(),
+            );
+        }
+        assert_eq!(metrics.keys.0.len(), 5_001, "gateways can name any number of clients");
     }
 }

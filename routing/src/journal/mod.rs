@@ -1,6 +1,6 @@
-//! The requests that have ended at the proxies of all nodes.
+//! The requests that have ended on all nodes.
 //!
-//! The proxy only queues a [`RequestRecord`]. A dedicated thread processes the records in batches, explains their
+//! A frontend only queues a [`RequestRecord`]. A dedicated thread processes the records in batches, explains their
 //! computed tokens (`history`), writes the access log and the `metrics`, and publishes the records to the other nodes.
 //! Each node therefore has the `statistics` of the whole cluster since its own start. No request waits for this thread,
 //! and records beyond the queue's limit are dropped.
@@ -14,6 +14,7 @@ mod answer_times;
 mod cache_model;
 mod changes;
 pub mod comparison;
+mod engine_errors;
 mod engine_waits;
 mod evidence;
 mod failures;
@@ -30,8 +31,10 @@ mod unanswered;
 mod waiting;
 
 pub use access_log::AccessLog;
+pub(crate) use engine_errors::Errors;
 pub(crate) use evidence::{Evidence, Outline};
-pub(crate) use record::{CLIENT_CLOSED, MAX_TEXT_BYTES, bounded};
+pub(crate) use failures::of_tenant;
+pub(crate) use record::{CLIENT_CLOSED, MAX_TEXT_BYTES, NOT_REPORTED, NOT_ROUTED, bounded, is_request_id};
 pub use record::{Cause, Computed, FailedAttempt, Pattern, RequestRecord, format_us};
 pub use summary::{Advice, CauseRow, Point, Row, Source, Summary, Totals, WaitRow};
 pub use trace::{TraceLine, TraceRecorder};
@@ -39,11 +42,13 @@ pub(crate) use unanswered::{AtEngine, Destination, Unanswered};
 
 use crate::WaitCause;
 use crate::engines::registry::PoolRegistry;
+use crate::hit_counts::HitCounts;
 use crate::metrics::{RouterMetrics, TokenKind, counters};
 use crate::outbox::Outbox;
 use answer_times::AnswerTimes;
 use bytes::Bytes;
 use comparison::Comparisons;
+use engine_errors::EngineErrors;
 use failures::RecentFailures;
 use held::HeldRequests;
 use history::{Estimates, PromptHistory};
@@ -59,6 +64,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 use unanswered::UnansweredRequests;
@@ -116,6 +122,10 @@ pub struct Journal {
     queue: Mutex<Queue>,
     state: Mutex<State>,
     comparisons: Comparisons,
+    /// These have locks of their own, so that their readers never wait for a batch.
+    engine_errors: Mutex<EngineErrors>,
+    predictions: Mutex<HitCounts>,
+    has_reported_requests: AtomicBool,
     pub(crate) unanswered: UnansweredRequests,
     pub(crate) held: HeldRequests,
     waiting: Mutex<WaitingOnNodes>,
@@ -174,6 +184,9 @@ impl Journal {
             max_bytes: memory.journal_bytes(),
             queue: Mutex::default(),
             comparisons: Comparisons::new(outbox.clone()),
+            engine_errors: Mutex::default(),
+            predictions: Mutex::default(),
+            has_reported_requests: AtomicBool::new(false),
             unanswered: UnansweredRequests::default(),
             held: HeldRequests::default(),
             waiting: Mutex::default(),
@@ -247,6 +260,21 @@ impl Journal {
         self.state.lock().failures.wait_findings(now_s(), &waiting)
     }
 
+    /// The errors of an engine on all nodes, by its name in the records.
+    pub(crate) fn errors_of(&self, tenant: &Arc<str>, engine: &Arc<str>) -> Errors {
+        self.engine_errors.lock().get(tenant, engine)
+    }
+
+    /// The tokens and the predictions of the requests of all nodes, since the start of this node.
+    pub fn predictions(&self) -> HitCounts {
+        *self.predictions.lock()
+    }
+
+    /// True if a request has come through Choose on any node.
+    pub(crate) fn has_reported_requests(&self) -> bool {
+        self.has_reported_requests.load(Ordering::Relaxed)
+    }
+
     /// The latest requests for inference, the newest first.
     pub fn latest(&self, count: usize) -> Vec<Arc<RequestRecord>> {
         let state = self.state.lock();
@@ -264,6 +292,7 @@ impl Journal {
     /// Writes the queued requests to the access log. It blocks for a limited time.
     pub fn flush(&self) {
         self.read_queue();
+        self.outbox.flush();
         if let Some(log) = &self.config.access_log {
             log.writer().flush_until((Instant::now() + FLUSH_TIMEOUT).into_std());
         }
@@ -281,7 +310,8 @@ impl Journal {
         counters(
             encoder,
             "prefixd_request_records_dropped",
-            "Requests that weren't recorded or logged, because a queue was full",
+            "Request records dropped by the journal (its queue was full) or by the access_log (writing was slow or \
+             failed)",
             dropped,
         )
     }
@@ -353,12 +383,21 @@ impl Journal {
         }
     }
 
-    /// Passes a request for inference to the comparison and to the trace.
+    /// Passes a request for inference to the counts of errors and predictions, the comparison and the trace.
     fn measure(&self, entry: &Entry) {
         if entry.estimates.is_none() {
             return;
         }
-        self.comparisons.add(now_us(), &entry.record);
+        let record = &entry.record;
+        self.has_reported_requests.fetch_or(record.is_reported, Ordering::Relaxed);
+        self.engine_errors.lock().add(record);
+        if let Some((asked, predicted)) = record.prompt_tokens.zip(record.predicted_tokens) {
+            let unreported = entry.evidence.as_ref().map_or(0, |evidence| evidence.unreported_tokens);
+            let estimated = if record.is_prediction_estimated { asked } else { unreported }.into();
+            let (asked, predicted) = (asked.into(), predicted.saturating_add(unreported).min(asked).into());
+            *self.predictions.lock() += HitCounts { asked, predicted, estimated, ..HitCounts::default() };
+        }
+        self.comparisons.add(now_us(), record);
         if let Some(trace) = &self.config.trace {
             trace.record(&self.pools.default_tenant(), &entry.record, entry.evidence.as_deref());
         }
@@ -369,7 +408,7 @@ impl Journal {
             log.writer().send(for_log);
         }
         if !for_peers.is_empty() {
-            self.outbox.publish("", || Kind::Journal(for_peers));
+            self.outbox.publish_deferred("", || Kind::Journal(for_peers));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The record of a finished request. docs/router/inspect-requests.md documents the fields.
+//! The record of a finished request. docs/inspect-requests.md documents the fields.
 
 use crate::pick::{Estimate, Policy};
 use crate::request::parse::api_of_path;
@@ -13,6 +13,10 @@ use strum::IntoStaticStr;
 pub(crate) const MAX_TEXT_BYTES: usize = 128;
 /// The error of a request whose client left before its end.
 pub(crate) const CLIENT_CLOSED: &str = "client_closed";
+/// The error of a request whose gateway stopped reporting before its end.
+pub(crate) const NOT_REPORTED: &str = "not_reported";
+/// The error of a request for which Choose named no engine. Its gateway may still have served it.
+pub(crate) const NOT_ROUTED: &str = "not_routed";
 
 /// One line of the access log. It never contains a prompt or a key. Unknown values are `None`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -24,11 +28,13 @@ pub struct RequestRecord {
     pub id: String,
     /// The node that received the request.
     pub node: Arc<str>,
+    /// True if the request came through Choose, so that its response is known only from its gateway's reports.
+    pub is_reported: bool,
     /// HTTP method.
     pub method: Arc<str>,
     /// Path, without the query.
     pub path: Arc<str>,
-    /// Name of the client's key in the token file.
+    /// Name of the client's key in the token file, or the client that a gateway has named.
     pub key: Option<Arc<str>>,
     /// The header `User-Agent`.
     pub user_agent: Option<Arc<str>>,
@@ -40,7 +46,7 @@ pub struct RequestRecord {
     pub pool: Option<Arc<str>>,
     /// Model or adapter, as the client names it.
     pub model: Option<Arc<str>>,
-    /// Id of the last engine that received the request.
+    /// Name of the last engine that received the request.
     pub engine: Option<Arc<str>>,
     /// The policy of the pool when the request arrived.
     pub routing: Option<Policy>,
@@ -206,7 +212,7 @@ impl RequestRecord {
 
     /// True if the client received an error. A client that disconnected is not a failure.
     pub fn has_failed(&self) -> bool {
-        self.error.as_deref().is_some_and(|error| error != CLIENT_CLOSED)
+        self.error.as_deref().is_some_and(|error| ![CLIENT_CLOSED, NOT_REPORTED, NOT_ROUTED].contains(&error))
     }
 
     /// The cause of a failure with its remedy; `None` if the request hasn't failed, or its client is at fault.
@@ -214,8 +220,18 @@ impl RequestRecord {
         let error = self.error.as_deref().filter(|_| self.has_failed())?;
         // The error of an engine is its status, and an error of the proxy is a name.
         let (what, fix) = match (error.parse::<u16>(), error) {
-            (Ok(401 | 403), _) if self.key.is_some() => {
+            (Ok(401 | 403), _) if self.key.is_some() && !self.is_reported => {
                 ("an engine refuses this node's key", "check --engine-key-file")
+            }
+            // A client can refer to an unknown response, but Choose has checked its model.
+            (Ok(404), _)
+                if self.is_reported
+                    && matches!(api_of_path(&self.path), Api::Chat | Api::Completions | Api::Messages) =>
+            {
+                (
+                    "an engine doesn't know the model or the path",
+                    "compare the gateway's requests with the engine's /v1/models",
+                )
             }
             (Ok(429), _) | (_, "busy") => ("the engines are saturated", "add engines"),
             (_, "overloaded") => ("it timed out in the queue", self.longest_wait(true).0.fix()),
@@ -285,6 +301,15 @@ impl RequestRecord {
             let failure = format!("The request failed because {what}: {fix}.");
             let was_only_queued = self.queue_us > 0 && self.attempts == 0;
             return if was_only_queued { format!("{} {failure}", self.queue_explanation()) } else { failure };
+        }
+        if self.error.as_deref() == Some(NOT_REPORTED) {
+            return "The gateway didn't report the end of the request.".to_owned();
+        }
+        if let Some(reason) = self.reason.as_ref().filter(|_| self.is_reported && self.engine.is_none()) {
+            return format!("The node named no engine, for the reason {reason}.");
+        }
+        if let Some(status @ 400..500) = self.status.filter(|_| self.is_reported) {
+            return format!("The engine refused the request with the status {status}.");
         }
         let phases = [self.read_us, self.queue_us, self.choice_us, self.retry_us];
         let longest = phases.into_iter().fold(self.engine_us, u64::max);
@@ -356,4 +381,9 @@ pub fn format_us(us: u64) -> String {
 pub(crate) fn bounded(text: &str) -> Arc<str> {
     let text = &text[..text.floor_char_boundary(MAX_TEXT_BYTES)];
     if text.contains(char::is_control) { text.replace(char::is_control, " ").into() } else { text.into() }
+}
+
+/// True if a client may choose this id for its request.
+pub(crate) fn is_request_id(id: &[u8]) -> bool {
+    (1..=MAX_TEXT_BYTES).contains(&id.len()) && id.iter().all(u8::is_ascii_graphic)
 }

@@ -33,6 +33,9 @@ pub(super) struct Statistics {
     tables: VecDeque<(u64, Tables)>,
 }
 
+/// Sums by tenant and name.
+type Rows = HashMap<(Option<Arc<str>>, Arc<str>), Totals>;
+
 #[derive(Default)]
 struct Slot {
     totals: Totals,
@@ -43,8 +46,8 @@ struct Slot {
 
 #[derive(Default)]
 struct Tables {
-    engines: HashMap<Arc<str>, Totals>,
-    keys: HashMap<Arc<str>, Totals>,
+    engines: Rows,
+    keys: Rows,
     causes: [u64; Cause::ALL.len()],
     sources: HashMap<SourceKey, (u64, String)>,
     waits: BTreeMap<WaitCause, WaitRow>,
@@ -130,7 +133,7 @@ impl Tables {
     fn merge(&mut self, later: &Self) {
         for (own, rows) in [(&mut self.engines, &later.engines), (&mut self.keys, &later.keys)] {
             for (name, totals) in rows {
-                *own.entry(Arc::clone(name)).or_default() += *totals;
+                *own.entry(name.clone()).or_default() += *totals;
             }
         }
         for (sum, tokens) in self.causes.iter_mut().zip(later.causes) {
@@ -184,12 +187,17 @@ impl Statistics {
             *slot.errors.entry(record.status.unwrap_or(0)).or_default() += 1;
             tables.add_failed(record);
         }
-        add_to_row(&mut tables.keys, &record.key.clone().unwrap_or_default(), totals);
+        add_to_row(&mut tables.keys, None, &record.key.clone().unwrap_or_default(), totals);
         for failure in &record.failures {
-            add_to_row(&mut tables.engines, &failure.engine, Totals { requests: 1, errors: 1, ..Totals::default() });
+            add_to_row(
+                &mut tables.engines,
+                record.tenant.clone(),
+                &failure.engine,
+                Totals { requests: 1, errors: 1, ..Totals::default() },
+            );
         }
         for engine in record.engine_without_failure().into_iter().chain(&record.prefill_engine) {
-            add_to_row(&mut tables.engines, engine, Totals { errors: 0, ..totals });
+            add_to_row(&mut tables.engines, record.tenant.clone(), engine, Totals { errors: 0, ..totals });
         }
         let source = |cause, pattern| SourceKey {
             cause,
@@ -317,16 +325,17 @@ fn current<T: Default>(intervals: &mut VecDeque<(u64, T)>, now_s: u64, seconds: 
     &mut intervals[last].1
 }
 
-fn add_to_row(rows: &mut HashMap<Arc<str>, Totals>, name: &Arc<str>, totals: Totals) {
-    if let Some(row) = rows.get_mut(name) {
+fn add_to_row(rows: &mut Rows, tenant: Option<Arc<str>>, name: &Arc<str>, totals: Totals) {
+    let key = (tenant, Arc::clone(name));
+    if let Some(row) = rows.get_mut(&key) {
         *row += totals;
     } else if rows.len() < MAX_ROWS {
-        rows.insert(Arc::clone(name), totals);
+        rows.insert(key, totals);
     }
 }
 
-fn rows(by_name: HashMap<Arc<str>, Totals>) -> Vec<Row> {
-    let mut rows: Vec<Row> = by_name.into_iter().map(|(name, totals)| Row { name, totals }).collect();
+fn rows(by_name: Rows) -> Vec<Row> {
+    let mut rows: Vec<Row> = by_name.into_iter().map(|((tenant, name), totals)| Row { tenant, name, totals }).collect();
     rows.sort_by(|a, b| b.totals.prompt_tokens.cmp(&a.totals.prompt_tokens).then(a.name.cmp(&b.name)));
     rows
 }

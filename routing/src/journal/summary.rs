@@ -87,7 +87,10 @@ pub struct Point {
 /// The sums of one engine or key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Row {
-    /// Id of the engine, or name of the key.
+    /// The tenant of an engine.
+    #[serde(default)]
+    pub tenant: Option<Arc<str>>,
+    /// Name of the engine or the key.
     pub name: Arc<str>,
     /// Sums of its requests.
     pub totals: Totals,

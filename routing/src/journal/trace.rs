@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -84,7 +85,9 @@ impl TraceRecorder {
         if record.tenant.as_ref() != Some(&tenant.name) {
             return;
         }
-        let engine = record.engine.as_ref().and_then(|id| tenant.inventory.get(id));
+        let computing =
+            evidence.and_then(|evidence| Some(Arc::clone(&tenant.pools().by_key.get(&evidence.replica)?.engine)));
+        let engine = computing.or_else(|| tenant.inventory.get(record.engine.as_ref()?));
         let base_model = engine.and_then(|engine| engine.base_model());
         let model = base_model.as_deref().or(record.model.as_deref()).unwrap_or_default();
         let timestamp = record.start_us / 1_000;

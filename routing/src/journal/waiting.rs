@@ -103,7 +103,8 @@ impl WaitingOnNodes {
             let requests: u64 = groups.map(|group| group.requests).sum();
             samples.push(([("cause", cause.as_str())], requests as f64));
         }
-        gauges(encoder, "prefixd_waiting_requests", "Requests of this node that are waiting, by cause", samples)
+        let help = "Requests of this node that are waiting, by cause. Updated every second";
+        gauges(encoder, "prefixd_waiting_requests", help, samples)
     }
 }
 

@@ -65,6 +65,7 @@ impl Subscription for PeerSubscription {
                 // A node without a router can own no model, and subscribes to no engine.
                 if !synced.is_index_only || !self.peer.has_settings() {
                     self.origin = Some(synced.origin);
+                    self.state.peer_origins.lock().insert(synced.origin);
                     self.peers.insert(self.member, Arc::clone(&self.peer));
                 }
                 return Ok(true);

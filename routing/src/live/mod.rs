@@ -9,15 +9,18 @@
 mod exchange;
 #[cfg(test)]
 mod fixture_tests;
+mod holders;
 mod peers;
 mod restart;
 mod state;
 mod wire;
 
+pub(crate) use holders::Holder;
 pub use restart::AffinityRevision;
 pub(crate) use state::LiveState;
 
 use crate::engines::engine::Engine;
+use crate::engines::gateway_requests::GatewayRequest;
 use crate::engines::pool::Replica;
 use crate::engines::responses::is_id;
 use crate::engines::tenant::Tenant;
@@ -60,7 +63,9 @@ pub(crate) struct Chosen {
 pub(crate) struct Assigned {
     state: Arc<LiveState>,
     pub(crate) tenant: Arc<Tenant>,
-    id: RequestId,
+    pub(crate) id: RequestId,
+    /// Key of one of its replicas, by which its ledger is found.
+    replica: Arc<str>,
     /// True if the request repeats an earlier call of its gateway, and shares that call's entry in the ledger.
     pub(crate) is_repeat: bool,
     /// True if this node has chosen as the model's owner.
@@ -68,11 +73,6 @@ pub(crate) struct Assigned {
 }
 
 impl Assigned {
-    /// True if the gateway reports the progress to another node, at which it has repeated its call.
-    pub(crate) fn is_taken_over(&self) -> bool {
-        self.id.origin == self.state.origin && self.tenant.repeats.lock().is_taken_over(self.id)
-    }
-
     /// The most tokens of other prompts for which the request may wait on this replica.
     pub(crate) fn tokens_ahead(&self, replica: &Replica) -> u32 {
         self.tenant.tokens_ahead(replica, self.id)
@@ -86,16 +86,22 @@ impl Assigned {
         }
     }
 
-    /// Tells the other nodes which engine has stored the response.
-    pub(crate) fn publish_response_owner(&self, id: &str, engine: &str) {
-        if is_id(id) {
-            let owner = ResponseOwner { id: id.to_owned(), engine: engine.to_owned() };
+    /// Records which engine has stored the response, and tells the nodes that can't ask it.
+    pub(crate) fn record_response_owner(&self, id: &str, engine: &Engine) {
+        self.tenant.responses.remember(id, &engine.id);
+        if is_id(id) && !engine.may_be_contacted() {
+            let owner = ResponseOwner { id: id.to_owned(), engine: engine.id.to_string() };
             self.state.outbox.publish(&self.tenant.name, || Kind::ResponseOwner(owner));
         }
     }
 
+    /// Sends the assignment to the other nodes now, if it has been deferred.
+    pub(crate) fn publish_now(&self) {
+        self.state.outbox.flush();
+    }
+
     pub(crate) fn update(&self, progress: &Progress) {
-        self.tenant.update(self.id, progress);
+        self.tenant.update(Some(&self.replica), self.id, progress);
         self.state.outbox.publish_deferred(&self.tenant.name, || Kind::Progress(wire::progress(self.id, progress)));
     }
 }
@@ -211,21 +217,25 @@ impl Live {
         Decision { choice, estimates, repeats }: Decision,
         chooser: Chooser,
     ) -> Option<Chosen> {
+        let mut assignment = choice.assignment(request, candidates)?;
+        // The first call may have been cancelled before its node confirmed the choice, so a repeated call does that too.
+        assignment.request.id = repeats.unwrap_or(request.id);
+        let (gateway_id, holder) = gateway_id.map_or((0, 0), |id| (id.get(), self.state.origin));
+        if gateway_id != 0 {
+            self.state.record_claim(tenant, gateway_id, GatewayRequest::new(&assignment, Some(holder)));
+        }
+        let message = || Kind::Assigned(Assignment { gateway_id, holder, ..wire::assignment(&assignment) });
+        self.state.outbox.publish_deferred(&tenant.name, message);
+        let replica = Arc::clone(&assignment.replica);
+        tenant.assign(assignment);
         if repeats.is_none() {
-            let assignment = choice.assignment(request, candidates)?;
-            if let Some(gateway_id) = gateway_id {
-                tenant.repeats.lock().record(gateway_id, &assignment);
-            }
-            let gateway_id = gateway_id.map_or(0, NonZeroU64::get);
-            let message = || Kind::Assigned(Assignment { gateway_id, ..wire::assignment(&assignment) });
-            self.state.outbox.publish_deferred(&tenant.name, message);
-            tenant.assign(assignment);
             self.metrics.choices(chooser).inc();
         }
         let assigned = Assigned {
             state: Arc::clone(&self.state),
             tenant: Arc::clone(tenant),
             id: repeats.unwrap_or(request.id),
+            replica,
             is_repeat: repeats.is_some(),
             is_own_choice: matches!(chooser, Chooser::Own),
         };

@@ -1,13 +1,15 @@
 //! Reads and changes the live state of this node on behalf of the others.
 
 use crate::ReadIndex;
+use crate::engines::gateway_requests::GatewayRequest;
 use crate::engines::registry::PoolRegistry;
 use crate::engines::tenant::Tenant;
 use crate::identify::Identifier;
 use crate::journal::Journal;
 use crate::live::wire;
 use crate::outbox::{Outbox, encode};
-use crate::pick::{Candidate, Choice, Estimate, Progress, Request, RequestId, Wait};
+use crate::pick::{Candidate, Choice, Estimate, Request, RequestId, Wait};
+use crate::recent::FixedRecent;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prefixd_net::environment;
@@ -16,8 +18,9 @@ use prefixd_proto::live::Synced;
 use prefixd_routing_protocols::live::update::Kind;
 use prefixd_routing_protocols::live::{self, Choose};
 use prost::Message;
+use std::collections::HashSet;
 use std::num::NonZeroU64;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use tokio::time::Instant;
 
 /// The parts of a router that have live state.
@@ -31,7 +34,15 @@ pub(crate) struct LiveState {
     pub(crate) outbox: Outbox,
     /// When a node last had a predecessor that was still running.
     pub(crate) predecessor_at: Mutex<Option<Instant>>,
+    /// The origins of the other processes whose updates arrive.
+    pub(crate) peer_origins: Mutex<HashSet<u64>>,
+    /// The latest processes whose updates have stopped arriving, and when they did.
+    pub(crate) lost_origins: FixedRecent<u64, Instant, 256>,
+    pub(crate) apply_reports: OnceLock<ApplyReports>,
 }
+
+/// Applies the reports that another node has passed on.
+type ApplyReports = Box<dyn Fn(&Arc<Tenant>, Vec<live::Report>) + Send + Sync>;
 
 /// The replicas that a ledger has chosen for a request.
 pub(super) struct Decision {
@@ -48,22 +59,24 @@ pub(super) fn decide(
     gateway_id: Option<NonZeroU64>,
     candidates: &[Candidate],
 ) -> Result<Option<Decision>, Wait> {
+    let is_cached = tenant.cache_test();
     // The lock is held until the choice is recorded, so that only one of two concurrent calls is the first.
-    let mut repeats = gateway_id.map(|id| (id, tenant.repeats.lock()));
-    if let Some((gateway_id, repeats)) = &repeats
-        && let Some((first, choice)) = repeats.find(*gateway_id, candidates)
+    let mut ledger = tenant.ledger_for(request, candidates);
+    if let Some(gateway_id) = gateway_id
+        && let Some(first) = tenant.gateway_requests.lock().get(gateway_id.get())
+        && let Some(choice) = first.choice(candidates)
     {
         // The owner's late answer may follow the origin's own choice for the same call.
-        let repeats = Some(first).filter(|first| *first != request.id);
+        let repeats = Some(first.id).filter(|first| *first != request.id);
         return Ok(Some(Decision { choice, estimates: Vec::new(), repeats }));
     }
-    let Some((choice, estimates)) = tenant.admit(request, candidates)? else { return Ok(None) };
-    if let Some((gateway_id, repeats)) = &mut repeats
+    let Some(choice) = ledger.admit(tenant.now_us(), request, candidates, is_cached)? else { return Ok(None) };
+    if let Some(gateway_id) = gateway_id
         && let Some(assignment) = choice.assignment(request, candidates)
     {
-        repeats.record(*gateway_id, &assignment);
+        tenant.gateway_requests.lock().insert(gateway_id.get(), GatewayRequest::new(&assignment, None));
     }
-    Ok(Some(Decision { choice, estimates, repeats: None }))
+    Ok(Some(Decision { choice, estimates: ledger.take_estimates(), repeats: None }))
 }
 
 impl LiveState {
@@ -80,15 +93,24 @@ impl LiveState {
             let lacks_settings = !self.has_settings();
             let mut updates = vec![encode("", Kind::Router(live::Router { begins_snapshot: true, lacks_settings }))];
             for tenant in self.pools.tenants() {
-                let ledger = tenant.ledger.lock();
-                let histories = ledger.histories(index.now_us);
-                let open = ledger.open_requests(index.now_us, self.origin);
-                drop(ledger);
+                let requests: Vec<_> =
+                    tenant.gateway_requests.lock().open().map(|(id, one)| (id, one.clone())).collect();
+                let held = requests.iter().filter(|(_, one)| one.holder == Some(self.origin));
+                let held: HashSet<RequestId> = held.map(|(_, one)| one.id).collect();
+                let (mut histories, mut open) = (Vec::new(), Vec::new());
+                for ledger in tenant.ledgers.each() {
+                    histories.extend(ledger.histories(index.now_us));
+                    open.extend(
+                        ledger.open_requests(index.now_us, |id| id.origin == self.origin || held.contains(&id)),
+                    );
+                }
                 let histories = histories.iter().map(|(engine, history)| Kind::History(wire::history(engine, history)));
                 let open = open.iter().map(|open| Kind::Open(wire::open_request(open)));
                 let faults =
                     tenant.inventory.engines().into_iter().filter_map(|engine| engine.fault()).map(Kind::Health);
                 updates.extend(histories.chain(open).chain(faults).map(|kind| encode(&tenant.name, kind)));
+                let requests = requests.iter().map(|(id, one)| Kind::GatewayRequest(wire::gateway_request(*id, one)));
+                updates.extend(requests.map(|kind| encode(&tenant.name, kind)));
             }
             self.for_each_affinity(|tenant, kind| updates.push(encode(tenant, kind)));
             updates.extend(self.journal.comparisons().update().map(|kind| encode("", kind)));
@@ -103,8 +125,7 @@ impl LiveState {
     pub(super) fn for_each_affinity(&self, mut visit: impl FnMut(&str, Kind)) {
         let now_us = (self.index)().now_us;
         for tenant in self.pools.tenants() {
-            let reservations: Vec<_> = tenant.ledger.lock().reservations().cloned().collect();
-            for reservation in &reservations {
+            for reservation in &tenant.ledgers.reservations() {
                 visit(&tenant.name, Kind::Reservation(wire::reservation(now_us, reservation)));
             }
             for (id, client) in tenant.responses.clients() {
@@ -122,34 +143,40 @@ impl LiveState {
     }
 
     /// Applies an update of another node. `None` if it is invalid, or about something that this node doesn't know.
-    pub(super) fn apply(&self, tenant: &str, kind: Kind) -> Option<()> {
-        let tenant = || self.pools.tenant(tenant);
+    pub(super) fn apply(&self, tenant_name: &str, kind: Kind) -> Option<()> {
+        let tenant = || self.pools.tenant(tenant_name);
         let now_us = || (self.index)().now_us;
         match kind {
             Kind::Assigned(assignment) => {
                 let tenant = tenant()?;
-                let gateway_id = NonZeroU64::new(assignment.gateway_id);
+                let live::Assignment { gateway_id, holder, .. } = assignment;
                 let assignment = wire::read_assignment(assignment)?;
-                if let Some(gateway_id) = gateway_id {
-                    tenant.repeats.lock().record(gateway_id, &assignment);
+                if gateway_id != 0 {
+                    let claim = GatewayRequest::new(&assignment, Some(holder).filter(|holder| *holder != 0));
+                    self.record_claim(&tenant, gateway_id, claim);
                 }
                 tenant.assign(assignment);
             }
-            Kind::Open(open) => tenant()?.ledger.lock().restore(now_us(), wire::read_open_request(open)?),
+            Kind::GatewayRequest(request) => {
+                self.record_claim(&*tenant()?, request.gateway_id, wire::read_gateway_request(request)?);
+            }
+            Kind::Reports(message) => self.apply_reports.get()?(&tenant()?, message.reports),
+            Kind::Open(open) => {
+                let open = wire::read_open_request(open)?;
+                tenant()?.ledger_of(&open.assignment).restore(now_us(), open);
+            }
             Kind::Reservation(reservation) => {
-                tenant()?.ledger.lock().restore_reservation(now_us(), wire::read_reservation(now_us(), reservation)?)
+                let (tenant, reservation) = (tenant()?, wire::read_reservation(now_us(), reservation)?);
+                let mut ledger = tenant.ledgers.lock([&reservation.replica], reservation.claim.pool);
+                ledger.restore_reservation(now_us(), reservation);
             }
             Kind::Progress(progress) => {
                 let (id, progress) = wire::read_progress(progress)?;
-                let tenant = tenant()?;
-                if id.origin == self.origin && !matches!(progress, Progress::Tokenized(_)) {
-                    tenant.repeats.lock().record_takeover(id);
-                }
-                tenant.update(id, &progress);
+                tenant()?.update(None, id, &progress);
             }
             Kind::History(history) => {
                 let (engine, history) = wire::read_history(history);
-                tenant()?.ledger.lock().merge_history(now_us(), &engine, history);
+                tenant()?.ledgers.of(&engine).merge_history(now_us(), &engine, history);
             }
             Kind::Health(fault) => tenant()?.inventory.get(&fault.engine)?.record_peer_fault(&fault),
             Kind::FailedDelivery(delivery) => {
@@ -165,6 +192,7 @@ impl LiveState {
             Kind::Waiting(json) => self.journal.hear_waiting(&json)?,
             Kind::Comparison(json) => self.journal.comparisons().hear(&json)?,
             Kind::Tokenizing(gateway_id) => self.identifier.hear_tokenizing(gateway_id),
+            Kind::TokenObservation(observation) => self.identifier.accuracy.hear(tenant_name, observation)?,
             Kind::Turn(turn) => self.identifier.hear_turn(&turn)?,
             Kind::Router(_) | Kind::Synced(_) | Kind::Choice(_) | Kind::Heartbeat(_) => return None,
         }
@@ -188,13 +216,5 @@ impl LiveState {
             Some(Ok(None)) | None => None,
         };
         encode("", Kind::Choice(live::Choice { number: request.id.number, ..choice.unwrap_or_default() }))
-    }
-
-    /// Records that nothing more will be heard of the requests of a process.
-    pub(super) fn lose_origin(&self, origin: u64) {
-        let now_us = (self.index)().now_us;
-        for tenant in self.pools.tenants() {
-            tenant.ledger.lock().lose_origin(now_us, origin);
-        }
     }
 }

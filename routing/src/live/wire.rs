@@ -2,6 +2,7 @@
 //! field is missing. The fields `engine` of these messages identify a replica.
 
 use crate::WaitCause;
+use crate::engines::gateway_requests::GatewayRequest;
 use crate::pick::{
     Assignment, Candidate, Choice, Claim, Estimate, HashedPrefix, History, IdleTime, OpenRequest, Order, Policy,
     PrefixKind, Progress, Pull, Request, RequestId, Reservation, Role, Session, Slots, Wait,
@@ -250,6 +251,7 @@ pub(super) fn assignment(assignment: &Assignment) -> wire::Assignment {
         order: order(assignment.order).into(),
         pulls: assignment.pulls,
         gateway_id: 0,
+        holder: 0,
         engine,
         decoder,
         uncached,
@@ -265,6 +267,29 @@ pub(super) fn read_assignment(assignment: wire::Assignment) -> Option<Assignment
     let decoder = decoder.map(Arc::from);
     let request = read_request(request?)?;
     Some(Assignment { request, replica, decoder, uncached, pulls, reports_cache, capacity_tokens, order })
+}
+
+pub(super) fn gateway_request(gateway_id: u64, request: &GatewayRequest) -> wire::GatewayRequest {
+    wire::GatewayRequest {
+        gateway_id,
+        id: Some(id(request.id)),
+        engine: request.answering.to_string(),
+        prefill: request.prefill.as_deref().map(str::to_owned),
+        uncached: request.uncached,
+        holder: request.holder.unwrap_or(0),
+        takeovers: request.takeovers,
+    }
+}
+
+pub(super) fn read_gateway_request(request: wire::GatewayRequest) -> Option<GatewayRequest> {
+    Some(GatewayRequest {
+        id: read_id(request.id?),
+        answering: request.engine.into(),
+        prefill: request.prefill.map(Arc::from),
+        uncached: request.uncached,
+        holder: Some(request.holder).filter(|holder| *holder != 0),
+        takeovers: request.takeovers,
+    })
 }
 
 pub(super) fn open_request(open: &OpenRequest) -> wire::OpenRequest {

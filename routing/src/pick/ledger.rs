@@ -1,8 +1,8 @@
-//! The requests in flight of one tenant, on all its replicas and through all nodes.
+//! The requests in flight on some replicas of one tenant, through all nodes.
 //!
-//! Every node has a ledger. Only the node that received a request, its *origin*, publishes the request's progress.
-//! Updates may be lost, delayed or duplicated. Duplicates have no effect. After a lost update, the ledger infers the
-//! progress from the index, or the entry expires.
+//! Every node has a ledger. One node publishes the progress of a request, normally the node that received it, its
+//! *origin*. Updates may be lost, delayed or duplicated. Duplicates have no effect. After a lost update, the ledger infers
+//! the progress from the index, or the entry expires.
 //!
 //! This file records requests and their progress. `choice` chooses their replicas, and `hold` decides whether they
 //! wait.
@@ -12,6 +12,7 @@ pub(super) mod demand;
 mod hold;
 pub(super) mod occupancy;
 mod order;
+pub(super) mod siblings;
 pub(super) mod snapshot;
 
 use crate::pick::capacity::{Footprint, PoolStatistics};
@@ -48,7 +49,7 @@ const TRACK_US: u64 = 1_800_000_000;
 const UNUSED_US: u64 = 60_000_000;
 /// Interval of the *sweep*, which removes expired state and updates the statistics of the pools.
 const SWEEP_INTERVAL_US: u64 = 500_000;
-/// Maximum number of requests in the ledger. Further requests are routed, but not recorded.
+/// Maximum number of requests in a tenant's ledgers. Further requests are routed, but not recorded.
 const MAX_REQUESTS: usize = 250_000;
 
 /// A replica's load according to the ledger.
@@ -158,6 +159,8 @@ struct PoolWork {
     averaged: f64,
     /// Microseconds per token on a typical replica. Computed on first use, and reset by each sweep.
     typical_token_time: Option<f64>,
+    /// Number of the pool's replicas at that time.
+    size: usize,
     /// Recent requests with fewer than [`SHORT_REQUEST_TOKENS`] uncached tokens, and the sum of those tokens.
     short_requests: DecayingSum<SHORT_REQUEST_SECONDS>,
     short_tokens: DecayingSum<SHORT_REQUEST_SECONDS>,
@@ -192,6 +195,8 @@ pub struct Ledger {
     recorded: u64,
     replicas: BTreeMap<Arc<str>, ReplicaWork>,
     requests: HashMap<RequestId, Entry>,
+    /// Number of the requests in the tenant's other ledgers.
+    requests_elsewhere: usize,
     /// By [`ReplicaWork::pool`].
     pools: HashMap<u64, PoolWork>,
     /// Time of the last sweep.
@@ -338,11 +343,16 @@ impl Ledger {
         entry.expires_us = now_us + next.lifetime_us();
     }
 
-    /// Stops tracking the requests of an origin, because its updates no longer arrive.
-    pub fn lose_origin(&mut self, now_us: u64, origin: u64) {
+    /// Whether a request has ended; `None` if it is unknown. An ended request stays known for some seconds.
+    pub(crate) fn has_ended(&self, id: RequestId) -> Option<bool> {
+        self.requests.get(&id).map(|entry| entry.state == State::Ended)
+    }
+
+    /// Stops tracking the requests whose ends nobody will publish.
+    pub fn stop_tracking(&mut self, now_us: u64, is_lost: impl Fn(RequestId) -> bool) {
         let mut tracked = Vec::new();
         for (id, entry) in &self.requests {
-            if id.origin == origin && entry.state == State::Tracked {
+            if entry.state == State::Tracked && is_lost(*id) {
                 tracked.push(*id);
             }
         }
@@ -356,14 +366,11 @@ impl Ledger {
     /// Updates the progress of all replicas from the index, and runs the sweep when it is due. Call it a few times per
     /// second. `is_cached` is as for [`Ledger::choose`].
     pub fn maintain(&mut self, now_us: u64, is_cached: impl Fn(&str, &str, u64) -> bool) {
-        let pools: HashSet<u64> = self.replicas.values().map(|replica| replica.pool).collect();
-        let mut typical_token_times = HashMap::new();
-        for pool in pools {
-            typical_token_times.insert(pool, self.typical_token_time(now_us, pool));
-        }
+        self.compute_typical_token_times(now_us);
         for (name, replica) in &mut self.replicas {
-            let typical_token_time = typical_token_times[&replica.pool];
-            replica.advance(now_us, typical_token_time, |adapter, block| is_cached(name, adapter, block));
+            if let Some(typical_token_time) = self.pools.get(&replica.pool).and_then(|pool| pool.typical_token_time) {
+                replica.advance(now_us, typical_token_time, |adapter, block| is_cached(name, adapter, block));
+            }
         }
         if now_us < self.swept_us + SWEEP_INTERVAL_US {
             return;
@@ -505,7 +512,9 @@ impl Ledger {
     /// The entry for a request; `None` if the ledger is full, or the replica's queue already contains the request.
     fn new_entry(&mut self, now_us: u64, sent_us: u64, assignment: &Assignment, state: State) -> Option<Entry> {
         let request = &assignment.request;
-        if self.requests.len() >= MAX_REQUESTS || self.replica(&assignment.replica).has(request.id) {
+        if self.requests.len() + self.requests_elsewhere >= MAX_REQUESTS
+            || self.replica(&assignment.replica).has(request.id)
+        {
             return None;
         }
         Some(Entry {
@@ -551,11 +560,26 @@ impl Ledger {
 
     /// Microseconds per token on a typical replica of a pool.
     fn typical_token_time(&mut self, now_us: u64, pool: u64) -> f64 {
-        let cached = &mut self.pools.entry(pool).or_default().typical_token_time;
-        *cached.get_or_insert_with(|| {
-            let members = self.replicas.values().filter(|replica| replica.pool == pool);
-            TokenTime::typical(now_us, members.map(|replica| &replica.token_time))
-        })
+        if let Some(known) = self.pool(pool).typical_token_time {
+            return known;
+        }
+        self.compute_typical_token_times(now_us);
+        *self.pool(pool).typical_token_time.get_or_insert_with(|| TokenTime::typical(now_us, std::iter::empty()))
+    }
+
+    /// Computes the typical time per token and the size of all pools that lack them, in one pass over the replicas.
+    fn compute_typical_token_times(&mut self, now_us: u64) {
+        let mut members: HashMap<u64, Vec<&TokenTime>> = HashMap::new();
+        for replica in self.replicas.values() {
+            if self.pools.get(&replica.pool).is_none_or(|pool| pool.typical_token_time.is_none()) {
+                members.entry(replica.pool).or_default().push(&replica.token_time);
+            }
+        }
+        for (hash, token_times) in members {
+            let pool = self.pools.entry(hash).or_default();
+            pool.size = token_times.len();
+            pool.typical_token_time = Some(TokenTime::typical(now_us, token_times.into_iter()));
+        }
     }
 
     fn forget_typical_token_times(&mut self) {

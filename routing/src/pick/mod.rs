@@ -48,6 +48,7 @@ pub use ledger::demand::Demand;
 pub(crate) use ledger::demand::Member;
 pub(crate) use ledger::occupancy::EngineQueue;
 pub use ledger::occupancy::Occupancy;
+pub(crate) use ledger::siblings::LedgerUsage;
 pub use ledger::snapshot::OpenRequest;
 pub use ledger::{Ledger, Work};
 pub use measured::Measured;

@@ -114,6 +114,11 @@ impl Sessions {
         self.homes.get(&session).or_else(|| self.former_homes.get(&session))?.as_ref()
     }
 
+    pub(super) fn absorb(&mut self, other: Self) {
+        self.homes.extend(other.homes);
+        self.former_homes.extend(other.former_homes);
+    }
+
     /// Records the replica of a session.
     pub(super) fn record(&mut self, session: Session, replica: &Arc<str>) {
         if self.homes.len() >= GENERATION_HASHES {

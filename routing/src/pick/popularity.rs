@@ -64,6 +64,10 @@ impl Popularity {
         PopularPrefix { tokens: prefix.tokens, uses: weight * recent_uses / candidates.len() as f64 }
     }
 
+    pub(super) fn absorb(&mut self, other: Self) {
+        self.0.extend(other.0);
+    }
+
     /// Forgets the prefixes that are no longer used.
     pub(super) fn sweep(&mut self, now_us: u64) {
         self.0.retain(|_, uses| uses.at(now_us) > MIN_USES);

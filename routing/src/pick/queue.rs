@@ -210,6 +210,10 @@ impl Queue {
         waited_us.max(claim.waited_us)
     }
 
+    pub(super) fn absorb(&mut self, other: Self) {
+        self.0.extend(other.0);
+    }
+
     /// Removes the requests whose origins have stopped polling.
     pub(super) fn sweep(&mut self, now_us: u64) {
         self.0.retain(|_, waiting| now_us < waiting.due_us + LATE_US);

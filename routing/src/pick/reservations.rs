@@ -156,6 +156,8 @@ pub(super) struct Reservations {
     prefixes: usize,
     /// Memory limit, beyond which further conversations get no reservation; `None` for no limit.
     pub(super) max_bytes: Option<usize>,
+    /// The part of that limit that the tenant's other ledgers use.
+    pub(super) bytes_elsewhere: usize,
     /// The active reservations, by replica.
     caches: HashMap<Arc<str>, Cache>,
     /// By [`Claim::pool`].
@@ -163,6 +165,22 @@ pub(super) struct Reservations {
 }
 
 impl Reservations {
+    /// Memory of all reservations.
+    pub(super) fn bytes(&self) -> usize {
+        self.prefixes * PREFIX_BYTES + self.all.len() * RESERVATION_BYTES
+    }
+
+    /// Takes over the reservations on other replicas.
+    pub(super) fn absorb(&mut self, mut other: Self) {
+        for key in other.all.keys() {
+            self.forget(*key);
+        }
+        self.all.append(&mut other.all);
+        self.prefixes += other.prefixes;
+        self.caches.extend(other.caches);
+        self.pools.extend(other.pools);
+    }
+
     /// Tokens that the active reservations occupy on a replica.
     pub(super) fn tokens(&self, replica: &str) -> f64 {
         self.caches.get(replica).map_or(0.0, |cache| cache.tokens as f64)
@@ -439,7 +457,7 @@ impl Reservations {
     fn insert(&mut self, now_us: u64, reservation: Reservation) {
         let claim = &reservation.claim;
         let Some(key) = conversation_key(claim) else { return };
-        let bytes = (self.prefixes + claim.outline.len()) * PREFIX_BYTES + self.all.len() * RESERVATION_BYTES;
+        let bytes = self.bytes() + self.bytes_elsewhere + claim.outline.len() * PREFIX_BYTES;
         let exceeds_memory = self.max_bytes.is_some_and(|max_bytes| bytes > max_bytes);
         let exceeds_cache = reservation.capacity > 0 && claim.tokens > reservation.capacity;
         if exceeds_memory || exceeds_cache {

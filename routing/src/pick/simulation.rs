@@ -153,8 +153,8 @@ impl World {
     /// Ends all subscriptions and starts them again, as nodes do after a fault.
     fn resubscribe(&mut self) {
         for (to, from) in (0..NODES).flat_map(|to| (0..NODES).map(move |from| (to, from))).filter(|(a, b)| a != b) {
-            self.ledgers[to].lose_origin(self.now_us, from as u64);
-            for open in self.ledgers[from].open_requests(self.now_us, from as u64) {
+            self.ledgers[to].stop_tracking(self.now_us, |id| id.origin == from as u64);
+            for open in self.ledgers[from].open_requests(self.now_us, |id| id.origin == from as u64) {
                 self.ledgers[to].restore(self.now_us, open);
             }
         }
@@ -193,7 +193,11 @@ fn ledgers_agree_after_any_fault_and_keep_nothing() {
         world.run(40, 0.0);
         for node in 0..NODES {
             assert_eq!(world.work(node), [(0.0, 0.0); REPLICAS], "seed {seed}, node {node}");
-            assert_eq!(world.ledgers[node].open_requests(world.now_us, node as u64), [], "seed {seed}, node {node}");
+            assert_eq!(
+                world.ledgers[node].open_requests(world.now_us, |id| id.origin == node as u64),
+                [],
+                "seed {seed}, node {node}"
+            );
         }
     }
 }

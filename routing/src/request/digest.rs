@@ -5,11 +5,11 @@
 //! equal up to that position, except for their deferred tools: agents insert such tools in the middle of a
 //! conversation.
 
+use crate::request::prefix_hash::{Mark, PrefixHasher, SegmentCache};
 use crate::request::prompt::{
     Checkpoint, Content, Conversation, Digest, Digests, Landmark, Prompt, Section, SectionKind, has_reasoning, is_media,
 };
 use serde_json::Value;
-use sha2::{Digest as _, Sha256};
 use std::io;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -29,21 +29,21 @@ const END: u8 = 0xff;
 
 impl Digests {
     /// Computes the digests of a sequence of a prompt.
-    pub(super) fn new(prompt: &Prompt, content: &Content) -> Self {
-        let mut hasher = Hasher { is_plain_text: !matches!(content, Content::Chat(_)), ..Hasher::default() };
+    pub(super) fn new(prompt: &Prompt, content: &Content, cache: Option<SegmentCache>) -> Self {
+        let mut hasher = Hasher::new(!matches!(content, Content::Chat(_)), cache);
         hasher.name(&prompt.model);
         hasher.end_section(SectionKind::Model);
         hasher.name(&prompt.cache_salt);
         hasher.end_section(SectionKind::Salt);
-        hasher.state.update([u8::from(prompt.add_special_tokens)]);
-        let mut options = hasher.digest();
+        hasher.state.update(&[u8::from(prompt.add_special_tokens)]);
+        let mut options = hasher.state.mark();
         let mut conversation = None;
         let mut deferred_tools = 0;
         let mut option_bytes = 0;
         match content {
             Content::Text(text) => hasher.text(text.as_bytes()),
             Content::TokenIds(ids) => {
-                hasher.state.update([END]);
+                hasher.state.update(&[END]);
                 for ids in ids.chunks(CHUNK_BYTES / size_of::<u32>()) {
                     hasher.text(&ids.iter().flat_map(|id| id.to_le_bytes()).collect::<Vec<_>>());
                 }
@@ -59,31 +59,33 @@ impl Digests {
         }
         let last_message = hasher.chain.last().copied().filter(|last| last.messages.is_some());
         let end = last_message.unwrap_or_else(|| hasher.checkpoint(None));
-        hasher.state.update([END, prompt.api as u8]);
+        hasher.state.update(&[END, prompt.api as u8]);
         if let Some(truncation) = prompt.truncation {
             hasher.name(&format!("{truncation:?}"));
         }
         if let Content::Chat(chat) = content {
-            hasher.state.update([u8::from(chat.add_generation_prompt), u8::from(chat.continue_final_message)]);
+            hasher.state.update(&[u8::from(chat.add_generation_prompt), u8::from(chat.continue_final_message)]);
             // A chat that lacks something must not pass for the chat that never had it.
             if chat.is_lossy || chat.depends_on_engine {
-                hasher.state.update([END, u8::from(chat.is_lossy), u8::from(chat.disables_thinking)]);
+                hasher.state.update(&[END, u8::from(chat.is_lossy), u8::from(chat.disables_thinking)]);
             }
             for option in &chat.turn_options {
                 hasher.name(&option.to_string());
             }
         }
-        let whole = hasher.digest() ^ deferred_tools;
+        let whole = hasher.state.mark();
+        let digests = hasher.state.finish();
+        let checkpoint = |Position { mark, bytes, messages }| Checkpoint { digest: digests[mark], bytes, messages };
         Self {
-            options,
-            chain: hasher.chain,
+            options: digests[options],
+            chain: hasher.chain.into_iter().map(checkpoint).collect(),
             sections: hasher.sections.into(),
             landmark: hasher.landmark,
-            end,
-            whole,
+            end: checkpoint(end),
+            whole: digests[whole] ^ deferred_tools,
             deferred_tools,
             option_bytes,
-            conversation: conversation.unwrap_or(end.digest),
+            conversation: digests[conversation.unwrap_or(end.mark)],
         }
     }
 }
@@ -117,20 +119,28 @@ fn deferred_tools_digest(chat: &Conversation) -> Digest {
     if !tools.clone().any(is_deferred) {
         return 0;
     }
-    let mut hasher = Hasher::default();
+    let mut hasher = Hasher::new(false, None);
     for tool in tools {
         hasher.name(&tool.to_string());
     }
-    hasher.digest()
+    let whole = hasher.state.mark();
+    hasher.state.finish()[whole]
 }
 
-#[derive(Default)]
+/// A [`Checkpoint`] whose digest isn't computed yet.
+#[derive(Copy, Clone)]
+struct Position {
+    mark: Mark,
+    bytes: usize,
+    messages: Option<usize>,
+}
+
 struct Hasher {
-    state: Sha256,
+    state: PrefixHasher,
     /// True for a prompt without messages.
     is_plain_text: bool,
     bytes: usize,
-    chain: Vec<Checkpoint>,
+    chain: Vec<Position>,
     sections: Vec<Section>,
     /// Hash of the section so far.
     section_hash: u64,
@@ -151,8 +161,21 @@ impl io::Write for Hasher {
 }
 
 impl Hasher {
-    /// Adds a conversation. Returns the digest of its options, and that of its first question.
-    fn conversation(&mut self, chat: &Conversation) -> (Digest, Option<Digest>) {
+    fn new(is_plain_text: bool, cache: Option<SegmentCache>) -> Self {
+        let (chain, sections) = Default::default();
+        Self {
+            state: PrefixHasher::new(cache),
+            is_plain_text,
+            bytes: 0,
+            chain,
+            sections,
+            section_hash: 0,
+            landmark: None,
+        }
+    }
+
+    /// Adds a conversation. Returns the ends of its options and of its first question.
+    fn conversation(&mut self, chat: &Conversation) -> (Mark, Option<Mark>) {
         // Names every field, so that a new one can't be forgotten.
         let Conversation {
             messages: _,
@@ -168,14 +191,14 @@ impl Hasher {
             disables_thinking: _,
             billing_hash: _,
         } = chat;
-        self.state.update([END, END]);
+        self.state.update(&[END, END]);
         for (name, value) in template_arguments {
             self.field(name, value);
         }
         for option in other_options.iter().filter(|option| !is_deferred(option)) {
             self.name(&option.to_string());
         }
-        let options = self.digest();
+        let options = self.state.mark();
         self.end_section(SectionKind::TemplateArguments);
         let tools: Vec<&Value> = chat.tools().iter().filter(|tool| !is_deferred(tool)).collect();
         if !tools.is_empty() {
@@ -197,11 +220,11 @@ impl Hasher {
                     value => self.field(name, value),
                 }
             }
-            self.state.update([END]);
+            self.state.update(&[END]);
             self.bytes += MESSAGE_BYTES;
             self.end_section(kind_of(message));
-            let digest = self.checkpoint(Some(count)).digest;
-            first_question = first_question.or((message["role"] == "user").then_some(digest));
+            let end = self.checkpoint(Some(count)).mark;
+            first_question = first_question.or((message["role"] == "user").then_some(end));
         }
         (options, first_question)
     }
@@ -213,25 +236,25 @@ impl Hasher {
     fn media(&mut self, part: &Value) {
         // Writing to a hash can't fail.
         _ = serde_json::to_writer(&mut *self, part);
-        self.state.update([END]);
+        self.state.update(&[END]);
         self.bytes += MEDIA_BYTES;
     }
 
     fn field(&mut self, name: &str, value: &Value) {
         self.name(name);
-        self.state.update([u8::from(value.is_string())]);
+        self.state.update(&[u8::from(value.is_string())]);
         match value {
             Value::String(text) => self.text(text.as_bytes()),
             value => self.text(value.to_string().as_bytes()),
         }
-        self.state.update([END]);
+        self.state.update(&[END]);
     }
 
     /// Adds a text that is no part of the prompt's text.
     fn name(&mut self, name: &str) {
-        self.state.update(name);
+        self.state.update(name.as_bytes());
         self.section_hash = xxh3_64_with_seed(name.as_bytes(), self.section_hash);
-        self.state.update([END]);
+        self.state.update(&[END]);
     }
 
     fn end_section(&mut self, kind: SectionKind) {
@@ -269,13 +292,9 @@ impl Hasher {
         chunk_bytes - self.bytes % chunk_bytes
     }
 
-    fn checkpoint(&mut self, messages: Option<usize>) -> Checkpoint {
-        let checkpoint = Checkpoint { digest: self.digest(), bytes: self.bytes, messages };
-        self.chain.push(checkpoint);
-        checkpoint
-    }
-
-    fn digest(&self) -> Digest {
-        self.state.clone().finalize().first_chunk().map_or(0, |half| u128::from_be_bytes(*half))
+    fn checkpoint(&mut self, messages: Option<usize>) -> Position {
+        let position = Position { mark: self.state.mark(), bytes: self.bytes, messages };
+        self.chain.push(position);
+        position
     }
 }

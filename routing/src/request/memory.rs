@@ -4,6 +4,7 @@
 //! that remains free, so it can use most of the budget and still leaves room for the next account.
 
 use crate::metrics::MemoryMetrics;
+use crate::request::prefix_hash::SegmentCache;
 use parking_lot::Mutex;
 use prefixd_net::caller_usage::CallerUsage;
 use prefixd_net::keys::ClientId;
@@ -22,6 +23,9 @@ const SCARCE_HELD_PER_FREE: usize = 4;
 const MIN_FREE_SHARE: usize = 16;
 /// Most memory of one parsed prompt. It also limits the time for parsing.
 const MAX_PROMPT_BYTES: usize = 128 << 20;
+/// In addition to the budget, the [`SegmentCache`] takes one in so many bytes of it, up to a maximum.
+const SEGMENT_CACHE_SHARE: usize = 64;
+const MAX_SEGMENT_CACHE_BYTES: usize = 8 << 20;
 /// Threads that parse the bodies of one account. The allocator keeps freed memory for each thread.
 pub(super) const MAX_PARSERS: usize = 4;
 
@@ -42,6 +46,7 @@ pub(crate) struct BodyMemory(Arc<Shared>);
 struct Shared {
     parts: [Mutex<State>; 2],
     parsers: Mutex<BTreeMap<u64, Weak<Semaphore>>>,
+    segments: SegmentCache,
     metrics: MemoryMetrics,
 }
 
@@ -75,6 +80,7 @@ impl BodyMemory {
         Self(Arc::new(Shared {
             parts: [part(max_bytes - parsing_bytes), part(parsing_bytes)],
             parsers: Mutex::default(),
+            segments: SegmentCache::new((max_bytes / SEGMENT_CACHE_SHARE).min(MAX_SEGMENT_CACHE_BYTES)),
             metrics,
         }))
     }
@@ -166,6 +172,11 @@ impl ReservedBytes {
         let semaphore = Arc::new(Semaphore::new(MAX_PARSERS));
         all.insert(self.account.0, Arc::downgrade(&semaphore));
         semaphore
+    }
+
+    /// What the account's parsers have hashed recently.
+    pub(super) fn segment_cache(&self) -> SegmentCache {
+        self.memory.0.segments.of_account(self.account)
     }
 
     /// The most that an account can ever hold.

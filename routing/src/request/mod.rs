@@ -13,6 +13,7 @@ pub(crate) mod memory;
 mod messages;
 pub(crate) mod model_field;
 pub(crate) mod parse;
+mod prefix_hash;
 pub(crate) mod prompt;
 mod responses;
 pub(crate) mod sanitize;

@@ -37,6 +37,8 @@ pub(crate) fn api_of_path(path: &str) -> Api {
 
 /// Parses a body. Returns `None` if the body is not a JSON object. An unrecognized object yields [`Api::Unknown`].
 pub(crate) fn parse(body: Bytes, api: Api, memory: Option<ParseMemory>) -> Option<Prompt> {
+    // Engines accept a byte order mark.
+    let body = body.slice_ref(body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body));
     let mut fields = Fields::new(&body, memory)?;
     let Ok(model) = fields.get("model") else {
         let memory = fields.memory.filter(|memory| memory.refused_bytes.is_some())?;
@@ -76,7 +78,7 @@ pub(crate) fn completion_of(model: &str, cache_salt: &str, token_ids: &[u32]) ->
     prompt.model = model.to_owned();
     prompt.cache_salt = cache_salt.to_owned();
     let content = Content::TokenIds(token_ids.into());
-    prompt.sequences = vec![Sequence { digests: Digests::new(&prompt, &content), content }];
+    prompt.sequences = vec![Sequence { digests: Digests::new(&prompt, &content, None), content }];
     Some(prompt)
 }
 
@@ -131,7 +133,8 @@ fn read_sequences(prompt: &mut Prompt, fields: &mut Fields<'_>) -> Result<(), In
     cache_options::read(prompt, fields)?;
     prompt.add_special_tokens = fields.get("add_special_tokens")?.unwrap_or(api == Api::Completions);
     prompt.truncation = truncation(fields)?;
-    let sequence = |content| Sequence { digests: Digests::new(prompt, &content), content };
+    let cache = fields.memory.as_ref().map(|memory| memory.reserved.segment_cache());
+    let sequence = |content| Sequence { digests: Digests::new(prompt, &content, cache.clone()), content };
     prompt.sequences = contents.into_iter().map(sequence).collect();
     prompt.system_prompt_bytes = system_prompt_bytes(prompt).unwrap_or(0);
     Ok(())

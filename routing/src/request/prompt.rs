@@ -122,13 +122,20 @@ pub(crate) struct Checkpoint {
 }
 
 /// A field or a message of a prompt, by which two prompts are compared beyond their first difference.
-#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Deserialize)]
 pub(crate) struct Section {
     pub(crate) kind: SectionKind,
     /// Hash of its content alone.
     pub(crate) hash: u64,
     /// Size of the prompt's text up to its end.
     pub(crate) end_bytes: u32,
+}
+
+/// The other nodes read the sections of every request, and read a list much faster than named fields.
+impl Serialize for Section {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (self.kind, self.hash, self.end_bytes).serialize(serializer)
+    }
 }
 
 /// The kind of a [`Section`].

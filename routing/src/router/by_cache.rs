@@ -2,22 +2,22 @@
 //! candidates, and *choose* among the candidates. The choice is then recorded for session affinity and for the journal.
 
 use crate::engines::pool::RegisteredModel;
+use crate::identify::accuracy::{self, Agreement, ExpectedUsage, Subject};
 use crate::identify::blocks::BlockScheme;
-use crate::identify::{BYTES_PER_TOKEN, Coverage, Demand, ESTIMATE_MARGIN, Identified, Need, PromptBlocks};
+use crate::identify::{BYTES_PER_TOKEN, Coverage, Demand, ESTIMATE_MARGIN, Identified, Need, PromptBlocks, SentPrefix};
 use crate::journal::{Evidence, Outline};
 use crate::pick::{Claim, HashedPrefix, Progress, Request};
-use crate::request::prompt::{Content, MAX_PROMPTS, Prompt, Sequence};
+use crate::request::prompt::{Content, MAX_PROMPTS, Prompt, SectionKind, Sequence};
 use crate::router::Router;
-use crate::router::choose::Round;
 use crate::router::policy::session_hashes;
-use crate::router::request::{Frontend, IndexLookup};
 use crate::router::resolve::Resolved;
 use crate::router::route::PromptRecords;
 use crate::router::select::{Candidates, Matches};
 use crate::router::selection::Selection;
 use crate::router::sighting::AwaitedPrompt;
 use crate::router::steps::limit_prefill_engines;
-use crate::router::waiting::{NoRoute, claim_of_prompt, claim_of_size};
+use crate::router::waiting::{NoRoute, Round, claim_of_prompt, claim_of_size};
+use crate::router::wants::IndexLookup;
 use crate::{Freshness, IndexView, Reason};
 use std::sync::{Arc, OnceLock};
 use tokio::task::JoinHandle;
@@ -25,6 +25,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Most earlier messages by which a replay looks for the session of a chat. The nodes exchange them for each request.
 const RECORDED_MESSAGES: usize = 32;
+/// Blocks of text after the system prompt from which the last full block is taken to be beyond it.
+const MIN_OWN_BLOCKS: usize = 2;
 
 /// A prompt with its blocks.
 struct IdentifiedPrompt<'a> {
@@ -34,6 +36,9 @@ struct IdentifiedPrompt<'a> {
     first_blocks: PromptBlocks,
     /// How the blocks were hashed.
     scheme: BlockScheme,
+    subject: Subject,
+    /// True if the engine is known to compute the tokens that the node has for the prompt.
+    are_tokens_confirmed: bool,
     /// True if any of the initial candidates reports its cache.
     has_cache_reports: bool,
     /// True if the tokens would have helped the choice, but none are known.
@@ -54,10 +59,10 @@ impl Router {
         let index = self.index();
         let matches = self.match_prompt(resolved, &identified, candidates, &index);
         let selection = self.choose_for_prompt(resolved, &identified, candidates, &matches, round).await?;
-        if let Some(call) = resolved.request.frontend.choose_call()
+        if let Some(looked_up) = resolved.request.wants.looked_up
             && let Some(model) = &candidates.model
         {
-            call.lookup.get_or_init(|| identified.lookup(model));
+            *looked_up.in_index.lock() = Some(identified.lookup(model));
         }
         let is_located = matches.first().is_some_and(|first| first.known.is_exact);
         let records = self.record_choice(resolved, identified, candidates, &selection, is_located, index.now_us);
@@ -73,26 +78,60 @@ impl Router {
         round: Round,
     ) -> Result<IdentifiedPrompt<'a>, Reason> {
         let request = resolved.request;
-        let scheme = candidates.scheme_for(prompt);
+        let mut scheme = candidates.scheme_for(prompt);
+        let model = candidates.base_model(prompt);
+        scheme.tokenizer = self.tokenizer().digest(&model);
+        let tenant = Arc::clone(&scheme.tenant);
+        let has_tools = prompt.conversation().is_some_and(|chat| chat.tools.is_some());
+        let subject =
+            Subject { tenant, model, api: accuracy::name_of(prompt.api), has_tools, tokenizer: scheme.tokenizer };
         let has_cache_reports = candidates.all().any(|replica| replica.is_cache_known);
         let need = need_for_tokens(resolved, prompt, candidates, round);
-        let call = request.frontend.choose_call();
-        let demand = Demand {
-            need,
-            deadline: call.and_then(|call| call.deadline),
-            gateway_id: call.and_then(|call| call.gateway_id),
-        };
+        let demand = Demand { need, deadline: request.wants.deadline, gateway_id: request.wants.gateway_id };
         let now_us = self.index().now_us;
         let is_missing = |known: &PromptBlocks| candidates.is_missing(&self.index(), known);
         let tokenizers = || candidates.tokenizers(prompt, resolved.pool.as_deref(), request.authorization);
-        let found = self.identifier.identify(tokenizers, &scheme, prompt, demand, now_us, is_missing).await;
+        let mut found = self.identifier.identify(tokenizers, &scheme, prompt, demand, now_us, is_missing).await;
+        for (known, sequence) in found.sequences.iter_mut().zip(&prompt.sequences) {
+            if !known.is_complete
+                && known.blocks.is_empty()
+                && let Some(lengths) = self.identifier.accuracy.lengths(&subject)
+            {
+                known.tokens = lengths.tokens(sequence.digests.end.bytes);
+            }
+        }
 
         let first = prompt.sequences.first().ok_or(Reason::NoPrompt)?;
         let first_blocks = found.sequences.first().ok_or(Reason::NoPrompt)?.clone();
         let wants_tokens = need != Need::Later && request.can_be_tokenized();
         let knows_no_tokens = !first_blocks.is_complete && !first_blocks.is_exact && first_blocks.blocks.is_empty();
         let lacks_tokens = wants_tokens && knows_no_tokens;
-        Ok(IdentifiedPrompt { prompt, first, first_blocks, scheme, has_cache_reports, lacks_tokens, found })
+        let are_tokens_confirmed =
+            prompt.sequences.iter().all(has_token_ids) || self.confirms_tokens(&subject, resolved, candidates);
+        Ok(IdentifiedPrompt {
+            prompt,
+            first,
+            first_blocks,
+            scheme,
+            subject,
+            are_tokens_confirmed,
+            has_cache_reports,
+            lacks_tokens,
+            found,
+        })
+    }
+
+    /// True if recent requests confirm the node's tokens. Without such requests, the engines' own tokenizer does.
+    fn confirms_tokens(&self, subject: &Subject, resolved: &Resolved<'_>, candidates: &Candidates) -> bool {
+        match self.identifier.accuracy.agreement(subject) {
+            Agreement::Confirmed => true,
+            Agreement::Refuted => false,
+            Agreement::Unknown if subject.tokenizer == 0 => candidates.all().any(|one| one.engine.may_be_contacted()),
+            Agreement::Unknown => {
+                let model = (Arc::clone(&subject.tenant), Arc::clone(&subject.model));
+                self.tokenizer().is_checked(model, resolved.pool.as_deref())
+            }
+        }
     }
 
     /// Adjusts the candidates to a prompt, and finds each candidate's match for each of its sequences.
@@ -112,9 +151,9 @@ impl Router {
 
         let mut matches = Vec::with_capacity(found.sequences.len());
         for (blocks, sequence) in found.sequences.iter().zip(&prompt.sequences) {
-            let blocks = blocks.clone().for_lookup(prompt, scheme, resolved.request.is_proxied());
+            let blocks = blocks.clone().for_lookup(prompt, scheme, resolved.request.wants.is_sent_by_node);
             if prompt.reads_cache {
-                let placements = || self.identifier.placements(scheme, sequence, now_us);
+                let placements = || self.estimated_placements(identified, sequence, now_us);
                 let may_differ = !has_token_ids(sequence) && self.identifier.may_have_unseen(now_us);
                 matches.push(candidates.matches(index, blocks, may_differ, placements).with_digests(&sequence.digests));
             } else {
@@ -126,6 +165,23 @@ impl Router {
             matches.push(Matches::none(PromptBlocks { tokens, ..PromptBlocks::default() }));
         }
         matches
+    }
+
+    /// The placements of a sequence. Their shares of its text become shares of its tokens, once lengths have been learned.
+    fn estimated_placements(
+        &self,
+        identified: &IdentifiedPrompt<'_>,
+        sequence: &Sequence,
+        now_us: u64,
+    ) -> Vec<SentPrefix> {
+        let mut placements = self.identifier.placements(&identified.scheme, sequence, now_us);
+        if let Some(lengths) = self.identifier.accuracy.lengths(&identified.subject) {
+            let tokens = |share: f64| f64::from(lengths.tokens((share * sequence.digests.end.bytes as f64) as usize));
+            for prefix in &mut placements {
+                prefix.answered_share = tokens(prefix.answered_share) / tokens(1.0);
+            }
+        }
+        placements
     }
 
     /// Has the model's owner choose among the candidates, and refines the prediction and the reason of its choice.
@@ -182,7 +238,9 @@ impl Router {
         now_us: u64,
     ) -> PromptRecords {
         let request = resolved.request;
-        let IdentifiedPrompt { prompt, first, first_blocks, scheme, found, .. } = identified;
+        let expected_usage = identified.expected_usage(selection.cached_tokens);
+        let IdentifiedPrompt { prompt, first, first_blocks, scheme, subject, are_tokens_confirmed, found, .. } =
+            identified;
         let needs_sighting = selection.computing().is_cache_known && !has_token_ids(first);
         let coverage = if needs_sighting && !is_located {
             Coverage::Unseen
@@ -198,7 +256,7 @@ impl Router {
         let placements = will_be_sent.then(|| place_on(selection.computing()));
 
         let mut evidence = None;
-        if request.frontend.notes().is_some() {
+        if request.wants.notes.is_some() {
             let scope = xxh3_64_with_seed(resolved.pool_name().as_bytes(), xxh3_64(request.tenant.as_bytes()));
             let hashed_tokens = scheme.block_tokens.saturating_mul(first_blocks.blocks.len() as u32);
             let continues_response = prompt.previous_response_id.is_some();
@@ -220,6 +278,7 @@ impl Router {
                 chosen_tokens: selection.cached_tokens,
                 best_tokens: selection.best_cached_tokens.max(selection.best_candidate_tokens),
                 best_candidate_tokens: selection.best_candidate_tokens,
+                unreported_tokens: unreported_with_answer(selection, first),
                 tokenized: Arc::new(found.tokenized.map(OnceLock::from).unwrap_or_default()),
             }));
         }
@@ -229,6 +288,8 @@ impl Router {
             permits: Arc::clone(&self.sightings),
             replica: Arc::clone(selection.computing()),
             scheme: scheme.clone(),
+            subject: prompt.max_cached_tokens.is_none().then_some(subject),
+            has_own_blocks: has_own_blocks(first, &scheme),
             max_cached_tokens: prompt.max_cached_tokens,
             placed: placed.clone(),
             on_decoder: decoder_placements.clone(),
@@ -239,7 +300,7 @@ impl Router {
             awaited.start(&first_blocks);
         }
         let token_ids = found.tokens.filter(|_| request.wants_token_ids).map(|tokens| tokens.ids);
-        PromptRecords { token_ids, evidence, placements, decoder_placements }
+        PromptRecords { token_ids, evidence, placements, decoder_placements, expected_usage, are_tokens_confirmed }
     }
 }
 
@@ -247,7 +308,7 @@ impl IdentifiedPrompt<'_> {
     fn lookup(&self, model: &RegisteredModel) -> IndexLookup {
         let known = &self.first_blocks;
         let is_searched = self.has_cache_reports && self.prompt.reads_cache && self.found.sequences.len() == 1;
-        let is_exact = is_searched && known.is_exact && known.is_complete;
+        let is_exact = is_searched && known.is_exact && known.is_complete && self.are_tokens_confirmed;
         IndexLookup {
             model: Arc::clone(&model.name),
             scheme: Arc::clone(&model.scheme),
@@ -256,6 +317,19 @@ impl IdentifiedPrompt<'_> {
             block_tokens: self.scheme.block_tokens,
             lacks_tokens: self.has_cache_reports && self.lacks_tokens && self.prompt.previous_response_id.is_none(),
         }
+    }
+
+    /// What the usage of the response should say; `None` if it counts more than the text of one prompt.
+    fn expected_usage(&self, cached_tokens: u32) -> Option<ExpectedUsage> {
+        let Self { prompt, first, first_blocks, .. } = self;
+        let has_media = prompt.conversation().is_some_and(|chat| chat.first_media().is_some());
+        let is_irregular = prompt.previous_response_id.is_some() || prompt.truncation.is_some() || has_media;
+        (prompt.sequence_count() == 1 && !is_irregular && !has_token_ids(first)).then(|| ExpectedUsage {
+            subject: self.subject.clone(),
+            text_bytes: u32::try_from(first.digests.end.bytes).unwrap_or(u32::MAX),
+            prompt_tokens: (first_blocks.is_exact && first_blocks.is_complete).then_some(first_blocks.tokens),
+            cached_tokens,
+        })
     }
 
     /// The cache capacity that the prompt needs.
@@ -291,7 +365,7 @@ fn need_for_tokens(resolved: &Resolved<'_>, prompt: &Prompt, candidates: &Candid
     if round.is_repeated || !request.can_be_tokenized() || !candidates.all().any(|replica| replica.is_cache_known) {
         return Need::None;
     }
-    if matches!(request.frontend, Frontend::RouteApi | Frontend::Choose(_)) || request.is_dry_run {
+    if request.wants.needs_prediction || request.is_dry_run {
         return Need::Prediction;
     }
     let depends_on_caches = !round.policy.is_simple() && prompt.reads_cache && !candidates.is_choice_fixed();
@@ -321,9 +395,31 @@ fn assign_when_tokenized(
     });
 }
 
+/// The tokens that the chosen replica has, although the index doesn't show them yet. If it lacks some of an earlier
+/// turn's prompt, it also lacks the answer, whose tokens are estimated from its share of the text.
+fn unreported_with_answer(selection: &Selection, sequence: &Sequence) -> u32 {
+    let digests = &sequence.digests;
+    let answer_bytes = match &digests.sections[..] {
+        [.., question, answer, _] if answer.kind == SectionKind::Assistant && selection.unreported_tokens > 0 => {
+            answer.end_bytes - question.end_bytes
+        }
+        _ => 0,
+    };
+    let answer_tokens = u64::from(selection.prompt_tokens) * u64::from(answer_bytes) / digests.end.bytes.max(1) as u64;
+    selection.unreported_tokens.saturating_add(answer_tokens as u32)
+}
+
 /// True if the engine receives the tokens that the node looks up.
 fn has_token_ids(sequence: &Sequence) -> bool {
     matches!(sequence.content, Content::TokenIds(_))
+}
+
+/// True if the last full block of a sequence is beyond its tools and its system prompt.
+fn has_own_blocks(sequence: &Sequence, scheme: &BlockScheme) -> bool {
+    let digests = &sequence.digests;
+    let shared = digests.sections.iter().take_while(|one| !matches!(one.kind, SectionKind::Text | SectionKind::User));
+    let own_bytes = digests.end.bytes.saturating_sub(shared.last().map_or(0, |last| last.end_bytes as usize));
+    own_bytes >= MIN_OWN_BLOCKS * scheme.block_tokens as usize * BYTES_PER_TOKEN
 }
 
 /// Tokens of all sequences of a prompt whose body has this size.

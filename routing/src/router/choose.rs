@@ -1,19 +1,20 @@
 //! The steps from a request to its route.
 
 use crate::engines::failures::Observer;
-use crate::engines::filter::{Confidence, Filters, Replicas, Subset};
+use crate::engines::filter::{Confidence, Filters, Replicas, Serving, Subset};
 use crate::engines::large_pool::PoolKey;
 use crate::hit_counts::HitCounts;
 use crate::identify::PromptBlocks;
 use crate::journal::bounded;
-use crate::metrics::{InFlight, TokenKind};
+use crate::metrics::TokenKind;
 use crate::pick::{Claim, Policy, Progress, Request, Wait};
 use crate::request::parse::api_of_path;
 use crate::router::Router;
+use crate::router::exclusions::Exclusions;
 use crate::router::members::members;
 use crate::router::policy::session_hashes;
 use crate::router::rejection::note_likely_rejection;
-use crate::router::request::{EngineIds, Frontend, RouteRequest, is_inference_path};
+use crate::router::request::{EngineIds, RouteRequest, is_inference_path};
 use crate::router::resolve::Resolved;
 use crate::router::route::{PromptRecords, RequestSummary, Route, reason_of};
 use crate::router::schedule::order_of;
@@ -21,33 +22,20 @@ use crate::router::select::{Candidates, Matches};
 use crate::router::selection::Selection;
 use crate::router::serving::{may_serve, serving};
 use crate::router::steps::{allows_pull, check_second_engine, set_effective_roles};
-use crate::router::waiting::{NoRoute, claim_of_size};
+use crate::router::waiting::{NoRoute, Round, claim_of_size};
+use crate::router::wants::LastResort;
 use crate::{Freshness, Reason, WaitCause};
 use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_kinds::Kind;
 use prefixd_net::environment;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Limit of the wait for an engine to start. It ends before keep-alives usually begin, so the refusal has a status.
 const MAX_START_WAIT: Duration = Duration::from_secs(25);
 /// Interval at which a request checks whether an engine has started.
 const START_POLL_US: u64 = 500_000;
-
-/// One attempt to choose an engine for a request.
-#[derive(Copy, Clone)]
-pub(super) struct Round {
-    /// Time for which this node has queued the request.
-    waited: Duration,
-    /// True if the request has already waited in the queue. Engines are not queried for it again.
-    pub(super) is_repeated: bool,
-    /// Distinguishes equal requests in the queue.
-    nonce: u64,
-    /// The pool's policy, which may change while a request waits.
-    pub(super) policy: Policy,
-}
 
 impl Router {
     /// Chooses the engine for a request, or returns the reason why no engine is available.
@@ -58,10 +46,11 @@ impl Router {
             return Err(reason);
         };
         if !request.is_dry_run {
-            tenant.frontends.record(request.is_proxied());
+            tenant.frontends.record(request.wants.is_sent_by_node);
         }
+        tenant.wait_for_addresses().await;
         let mut resolved = Resolved::new(tenant, request, self.pools.config()).await;
-        if let Some(notes) = request.frontend.notes() {
+        if let Some(notes) = request.wants.notes {
             notes.model.get_or_init(|| bounded(&resolved.model));
             notes.pool.get_or_init(|| bounded(resolved.pool_name()));
             notes.policy.get_or_init(|| self.policy(&resolved));
@@ -96,67 +85,12 @@ impl Router {
         if may_be_unknown && self.index().freshness == Freshness::Starting { Reason::Starting } else { reason }
     }
 
-    /// Asks for an engine until one has room.
-    async fn wait_for_room(&self, resolved: &mut Resolved<'_>) -> Result<Route, Reason> {
-        let request = resolved.request;
-        let nonce = environment::random();
-        let first = Round { waited: Duration::ZERO, is_repeated: false, nonce, policy: self.policy(resolved) };
-        let mut wait = match self.choose_in_current_pool(resolved, first).await {
-            Ok(route) => return Ok(route),
-            Err(NoRoute::Because(reason)) => return Err(reason),
-            Err(NoRoute::Wait(wait)) => wait,
-        };
-        // A reload doesn't change the timeout of a request that already waits.
-        let admission = self.admission.load_full();
-        let timeout = request.client.max_wait(admission.timeout);
-        if let Frontend::Picker { began, .. } = request.frontend {
-            began.notify_one();
-        }
-        let queued = self.waiting.enqueue(request.client.id, resolved.memory_bytes());
-        let queued_at = Instant::now();
-        if let Some(notes) = request.frontend.notes() {
-            notes.queued_at.get_or_init(|| queued_at);
-        }
-        self.metrics.waits.inc();
-        let _in_queue = InFlight::new(&self.metrics.waiting);
-        let waits = request.frontend.notes().map(|notes| &notes.waits);
-        let mut held = self.journal.held.add(&resolved.model, wait.cause, waits);
-        loop {
-            resolved.release_text();
-            // The owner may have known the request for longer than this node.
-            let time_left = timeout.saturating_sub(queued_at.elapsed().max(Duration::from_micros(wait.waited_us)));
-            if !time_left.is_zero() {
-                tokio::select! {
-                    biased;
-                    () = queued.refusal.cancelled() => {}
-                    () = admission.stopping.cancelled() => {}
-                    () = tokio::time::sleep(Duration::from_micros(wait.retry_us).min(time_left)) => {}
-                }
-            }
-            if queued.refusal.is_cancelled() {
-                return Err(Reason::OutOfMemory);
-            }
-            if time_left.is_zero() {
-                return Err(Reason::Overloaded);
-            }
-            let waited = queued_at.elapsed();
-            let round = Round { waited, is_repeated: true, nonce, policy: self.policy(resolved) };
-            let chosen = match self.choose_in_current_pool(resolved, round).await {
-                Ok(route) => Ok(route),
-                Err(NoRoute::Because(reason)) => Err(reason),
-                Err(NoRoute::Wait(next)) => {
-                    held.set_cause(next.cause);
-                    wait = next;
-                    continue;
-                }
-            };
-            self.metrics.wait_seconds.inc_by(waited.as_secs_f64());
-            return chosen;
-        }
-    }
-
     /// Chooses an engine, and repeats the choice if a reload has moved the request to another pool in the meantime.
-    async fn choose_in_current_pool(&self, resolved: &mut Resolved<'_>, round: Round) -> Result<Route, NoRoute> {
+    pub(super) async fn choose_in_current_pool(
+        &self,
+        resolved: &mut Resolved<'_>,
+        round: Round,
+    ) -> Result<Route, NoRoute> {
         loop {
             let chosen = self.choose_or_guess(resolved, round).await;
             if chosen.is_ok() || !resolved.apply_reload() {
@@ -170,7 +104,7 @@ impl Router {
         match self.choose(resolved, round).await {
             Ok(route) if resolved.request.is_dry_run || route.assigned.is_repeat => Ok(route),
             Ok(route) => {
-                self.count_tokens(&route);
+                self.count_tokens(&route, resolved.request.wants.notes.is_some());
                 Ok(route)
             }
             Err(NoRoute::Because(reason)) => {
@@ -196,7 +130,8 @@ impl Router {
         let request = resolved.request;
         let admission = self.admission();
         let may_wait = admission.is_enabled && !admission.stopping.is_cancelled();
-        let is_new = request.is_proxied() && !request.is_retry && is_inference_path(request.path);
+        let is_new =
+            request.wants.last_resort == LastResort::AnyEngine && !request.is_retry && is_inference_path(request.path);
         may_wait && is_new && !resolved.is_key_doubtful && resolved.have_engines_ended()
     }
 
@@ -222,7 +157,7 @@ impl Router {
             }
             _ => {
                 let reason = resolved.reason_without_prompt();
-                (self.choose_by_load(resolved, &candidates, reason, round).await?, PromptRecords::default())
+                (self.choose_by_load(resolved, candidates, reason, round).await?, PromptRecords::default())
             }
         };
         if resolved.owner.is_some() {
@@ -241,19 +176,19 @@ impl Router {
     async fn last_resort(&self, resolved: &Resolved<'_>, reason: Reason, round: Round) -> Result<Route, NoRoute> {
         let Resolved { request, tenant, model, pool, .. } = resolved;
         let has_pods = resolved.configured.has_pods(resolved.pool_name());
-        let mut replicas = match request.frontend {
+        let mut replicas = match request.wants.last_resort {
             _ if reason.refusal_status().is_some() => return Err(reason.into()),
-            Frontend::Proxy(_) => may_serve(tenant, pool.as_deref(), model)?,
-            Frontend::Picker { .. } if has_pods => members(tenant, pool.as_deref(), request.subset)?.replicas,
-            Frontend::Picker { .. } | Frontend::RouteApi | Frontend::Choose(_) => return Err(reason.into()),
+            LastResort::AnyEngine => may_serve(tenant, pool.as_deref(), model)?,
+            LastResort::AnyPod if has_pods => members(tenant, pool.as_deref(), request.subset)?.replicas,
+            LastResort::AnyPod | LastResort::None => return Err(reason.into()),
         };
         replicas.retain(|replica| !request.excluded.contains(&replica.engine.id));
-        if let Some(subset) = request.subset.filter(|_| request.is_proxied()) {
+        if let Some(subset) = request.subset.filter(|_| request.wants.is_sent_by_node) {
             replicas.retain(|replica| subset.endpoints().contains(replica));
         }
         let filters = self.request_filters(resolved);
         let candidates = Candidates::last_resort(Arc::clone(tenant), &replicas, filters)?;
-        let selection = self.choose_by_load(resolved, &candidates, reason, round).await?;
+        let selection = self.choose_by_load(resolved, candidates, reason, round).await?;
         Ok(self.build_route(resolved, selection, PromptRecords::default()))
     }
 
@@ -261,49 +196,48 @@ impl Router {
     async fn candidates(&self, resolved: &Resolved<'_>, conversation: u64, round: Round) -> Result<Candidates, Reason> {
         let Resolved { request, tenant, model, .. } = resolved;
         let filters = self.request_filters(resolved);
-        let silent = tenant.silent_requests.receiver_of(resolved.fingerprint());
-        let is_usual = resolved.owner.is_none()
-            && silent.is_none()
-            && request.excluded.is_empty()
-            && request.names.is_empty()
-            && model.len() <= MAX_ID_BYTES;
-        let all = || async {
-            let mut serving = serving(resolved, round.is_repeated).await?;
-            if let Some(silent) = &silent {
-                filters.keep_safest(&mut serving.replicas, |replica| !silent.includes(replica));
-            }
+        let exclusions = Arc::new(Exclusions::of(resolved));
+        let pools = tenant.pools();
+        let may_sample = resolved.owner.is_none() && model.len() <= MAX_ID_BYTES && !round.policy.is_simple();
+        let key = may_sample.then(|| pool_key(resolved));
+        let sample = |filters| Candidates::sample(tenant, &pools, key.as_ref()?, conversation, filters, &exclusions);
+        if let Some(sample) = sample(filters) {
+            return Ok(sample);
+        }
+        let filtered = |serving: Serving| {
             let filters = self.filters_for(resolved, &serving.replicas, round.policy);
             Candidates::new(Arc::clone(tenant), serving, model, filters)
         };
-        if !is_usual || round.policy.is_simple() {
-            return all().await;
-        }
-        let pools = tenant.pools();
-        let key = PoolKey {
-            pool: resolved.pool.clone(),
-            subset: request.subset.map(Subset::digest),
-            model: model.clone(),
-            adapter: String::new(),
-            native_path: Kind::find_native_path(request.path).map(|(path, _)| path),
-            has_body: request.size() > 0,
-            is_for_gateway: request.is_for_gateway(),
-            is_proxied: request.is_proxied(),
-        };
-        if let Some(sample) = Candidates::sample(tenant, &pools, &key, conversation, filters) {
+        let mut serving = serving(resolved, &exclusions, round.is_repeated).await?;
+        if let Some(key) = key.as_ref().filter(|key| key.is_large(serving.replicas.len()))
+            && let Ok(all) = filtered(serving.clone())
+            && all.keep_if_large(&pools, key)
+            && let Some(sample) = sample(all.filters)
+        {
             return Ok(sample);
         }
-        Ok(all().await?.or_sample(&pools, &key, conversation))
+        serving.replicas.retain(|replica| !exclusions.forbid(replica));
+        if serving.replicas.is_empty() && !request.names.is_empty() {
+            return Err(Reason::NoneAllowed);
+        }
+        if let Some(silent) = &exclusions.silent {
+            filters.keep_safest(&mut serving.replicas, |replica| !silent.includes(replica));
+        }
+        filtered(serving)
     }
 
     /// Chooses among the candidates for a request of which only the size counts.
     async fn choose_by_load(
         &self,
         resolved: &Resolved<'_>,
-        candidates: &Candidates,
+        mut candidates: Candidates,
         reason: Reason,
         round: Round,
     ) -> Result<Selection, NoRoute> {
         let request = resolved.request;
+        if resolved.model.is_empty() && request.size() == 0 {
+            candidates.keep_one_model();
+        }
         let text_bytes = request.body.equivalent_text_bytes(request.size());
         let unknown = [Matches::none(PromptBlocks::of_size(text_bytes))];
         let mut wanted = Request { conversation: environment::random(), ..Request::default() };
@@ -311,9 +245,9 @@ impl Router {
         if is_inference && reason != Reason::NoHealthyEngine && !resolved.is_key_doubtful {
             let bytes = if resolved.may_generate() { text_bytes } else { 0 };
             let need = claim_of_size(PromptBlocks::of_size(bytes).tokens, resolved.fingerprint());
-            wanted.claim = self.claim(resolved, candidates, need, round);
+            wanted.claim = self.claim(resolved, &candidates, need, round);
         }
-        let selection = self.select(resolved, candidates, &unknown, wanted, round.policy).await?;
+        let selection = self.select(resolved, &candidates, &unknown, wanted, round.policy).await?;
         Ok(Selection { reason, ..selection })
     }
 
@@ -321,10 +255,7 @@ impl Router {
     /// the same queue.
     pub(super) fn claim(&self, resolved: &Resolved<'_>, candidates: &Candidates, need: Claim, round: Round) -> Claim {
         let model = candidates.all().find_map(|replica| replica.base_model()).unwrap_or_default();
-        let admission = self.admission();
-        let request = resolved.request;
-        let client = request.client;
-        let is_tolerated = !request.is_dry_run && request.frontend.tolerates(round.waited);
+        let client = resolved.request.client;
         Claim {
             digest: need.digest ^ client.id.0 ^ round.nonce,
             pool: xxh3_64_with_seed(model.as_bytes(), xxh3_64(resolved.pool_name().as_bytes())),
@@ -333,7 +264,7 @@ impl Router {
             weight: client.weight,
             has_rivals: client.has_rivals,
             max_ahead: self.max_ahead(resolved, candidates),
-            may_wait: admission.is_enabled && is_tolerated && !request.is_retry && !admission.stopping.is_cancelled(),
+            may_wait: round.may_wait,
             waited_us: u64::try_from(round.waited.as_micros()).unwrap_or(u64::MAX),
             ..need
         }
@@ -353,7 +284,7 @@ impl Router {
         wanted.claim.may_wait &= !policy.is_simple();
         if self.may_be_sticky(resolved) {
             let hashes = session_hashes(resolved, wanted.claim.pool);
-            wanted.claim.session = resolved.tenant.ledger.lock().session_of(&hashes);
+            wanted.claim.session = candidates.ledger(wanted.claim.pool).session_of(&hashes);
         }
         let (request, mut described) =
             candidates.describe(&resolved.model, sequences, Request { id: self.live.next_id(), ..wanted });
@@ -370,7 +301,7 @@ impl Router {
             _ => None,
         };
         let model = candidates.model.as_ref().map(|model| &*model.name).unwrap_or_default();
-        let gateway_id = resolved.request.frontend.choose_call().and_then(|call| call.gateway_id);
+        let gateway_id = resolved.request.wants.gateway_id;
         let chosen = self.live.choose(&candidates.tenant, model, &request, gateway_id, &described).await;
         let chosen = match chosen {
             Ok(chosen) => chosen,
@@ -416,7 +347,7 @@ impl Router {
         Filters {
             are_ready: request.subset.is_some_and(|subset| subset.is_trusted),
             are_named: request.subset.is_some() || !request.names.allowed.is_empty() || resolved.owner.is_some(),
-            observer: if request.is_proxied() { Observer::Proxy } else { Observer::Gateway },
+            observer: if request.wants.is_sent_by_node { Observer::Proxy } else { Observer::Gateway },
             ..self.filters()
         }
     }
@@ -429,17 +360,36 @@ impl Router {
         self.recent.lock().add(reason);
     }
 
-    fn count_tokens(&self, route: &Route) {
+    fn count_tokens(&self, route: &Route, is_recorded: bool) {
         // The size of other bodies says nothing about their prompts.
         if !matches!(route.reason, Reason::UnknownBody | Reason::LowMemory | Reason::NoPrompt) {
             let asked = f64::from(route.prompt_tokens);
             let estimated = if route.is_estimate { asked } else { 0.0 };
             let tokens = HitCounts { asked, predicted: route.cached_tokens.into(), estimated, ..HitCounts::default() };
             self.metrics.add(tokens);
+            if !is_recorded {
+                *self.unrecorded.lock() += tokens;
+            }
         }
         self.metrics.prompt_tokens(TokenKind::BestCached).inc_by(route.best_cached_tokens.into());
         let key = (route.replica.model_name().cloned().unwrap_or_default(), Arc::clone(&route.replica.id));
         *route.tenant().requests.lock().entry(key).or_default() += 1;
+    }
+}
+
+/// The inputs of a request that determine its candidates, apart from its [`Exclusions`].
+fn pool_key(resolved: &Resolved<'_>) -> PoolKey {
+    let request = resolved.request;
+    PoolKey {
+        pool: resolved.pool.clone(),
+        subset: request.subset.map(Subset::digest),
+        allowed: request.names.allowed_digest(),
+        model: resolved.model.clone(),
+        adapter: String::new(),
+        native_path: Kind::find_native_path(request.path).map(|(path, _)| path),
+        has_body: request.size() > 0,
+        is_for_gateway: request.wants.takes_replica_ids,
+        is_proxied: request.wants.is_sent_by_node,
     }
 }
 

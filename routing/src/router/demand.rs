@@ -44,7 +44,8 @@ impl Router {
                 let mut shortage = None;
                 if working > 0 {
                     let members: Vec<Member> = replicas.iter().map(|replica| member(replica)).collect();
-                    let demand = tenant.ledger.lock().demand(now_us, &members);
+                    let demand =
+                        tenant.ledgers.lock(members.iter().map(|member| &member.name), 0).demand(now_us, &members);
                     let engines = demand.replicas * working as f64 / members.len() as f64;
                     needed = (engines * STEPS_PER_ENGINE).round() / STEPS_PER_ENGINE;
                     shortage = demand.is_saturated.then_some(demand.resource);

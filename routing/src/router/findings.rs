@@ -2,16 +2,19 @@
 
 use crate::Reason;
 use crate::engines::config::DEFAULT_POOL;
+use crate::engines::health::Condition;
 use crate::engines::inventory::Pools;
 use crate::engines::service::Service;
 use crate::engines::tenant::Tenant;
 use crate::finding_codes as codes;
+use crate::identify::accuracy::Subject;
+use crate::journal::{Errors, of_tenant};
 use crate::router::{PoolDemand, Router};
 use crate::tokenize::check::TokenizerState;
 use prefixd_index::engine::ReplicaId;
 use prefixd_net::escape::shell_word;
 use prefixd_proto::finding::{Finding, Severity};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Share of the recent requests from which their problems are a finding, and the least number of requests.
@@ -21,6 +24,9 @@ const MIN_REQUESTS: u64 = 10;
 const IN_USE: Duration = Duration::from_secs(300);
 /// Maximum number of names in one finding, and of the models or pools with a finding about their requests.
 const MAX_NAMES: usize = 5;
+/// Why the tokens of a node may differ from an engine's.
+const MISMATCH_CAUSES: &str = "the likely causes are the engines' --chat-template or --default-chat-template-kwargs, \
+    other files of the model than those in --tokenizer-models-dir, or an engine that renders chats without a template";
 
 impl Router {
     /// Returns the current problems of the router. Those that clients notice come first.
@@ -33,7 +39,10 @@ impl Router {
         findings.extend(tenants.iter().filter_map(|tenant| tenant.inventory.unresolved_host()));
         findings.extend(self.failing_engines());
         findings.extend(tenants.iter().flat_map(|tenant| tenant.role_problems().findings()));
-        findings.extend(self.blind_requests());
+        // Without settings, routing by conversations is the expected way, for which the overview has a notice.
+        if self.pools.config().may_contact_engines {
+            findings.extend(self.blind_requests());
+        }
         for tenant in &tenants {
             let pools = tenant.pools();
             findings.extend(drained_models(&pools));
@@ -46,7 +55,30 @@ impl Router {
                 findings.push(different_tokenizer(&tenant, &model));
             }
         }
+        findings.extend(self.differing_tokens());
         findings
+    }
+
+    /// Names the models for which the engines keep showing other tokens than this node has.
+    pub(super) fn differing_tokens(&self) -> Vec<Finding> {
+        let mut apis: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for Subject { tenant, model, api, has_tools, tokenizer } in self.identifier.accuracy.differing() {
+            if tokenizer == self.tokenizer().digest(&model) {
+                apis.entry((tenant, model))
+                    .or_default()
+                    .insert(format!("{api}{}", if has_tools { " with tools" } else { "" }));
+            }
+        }
+        let finding = |((tenant, model), apis): (_, BTreeSet<String>)| {
+            let problem = format!(
+                "the engines of {model} in the tenant {tenant} compute other tokens than prefixd for requests to the API \
+                 {}, so these conversations stay on their engines, and their predictions are estimates",
+                some_of(apis.into_iter().collect())
+            );
+            let fix = format!("{MISMATCH_CAUSES}; also check that gateways don't change the body after Choose");
+            tokenizer_mismatch(problem, fix)
+        };
+        apis.into_iter().take(MAX_NAMES).map(finding).collect()
     }
 
     /// Returns the replicas that have recently served requests, although their sidecars have stopped.
@@ -77,18 +109,25 @@ impl Router {
         let mut failing = BTreeSet::new();
         for tenant in self.pools.tenants() {
             let pools = tenant.pools();
-            let reporting = pools.registered.iter().filter(|replica| replica.is_expected_to_work());
+            let reporting = pools.registered.iter().chain(&pools.for_gateways);
+            let reporting = reporting.filter(|replica| replica.is_expected_to_work() && !replica.is_gone);
             let listed = pools.defined.values().flatten().filter(|replica| replica.engine.is_listed());
-            let engines = reporting.chain(listed).map(|replica| &replica.engine);
-            for engine in engines.filter(|engine| engine.service() == Service::Active) {
-                failing.extend(engine.condition().problem().map(|problem| format!("{} {problem}", engine.id)));
+            for replica in reporting.chain(listed).filter(|replica| replica.engine.service() == Service::Active) {
+                let (Some(problem), errors) = self.problem_of(&tenant.name, replica) else { continue };
+                let count = match errors {
+                    Errors { in_a_row: 0, .. } => String::new(),
+                    Errors { in_a_row, total, .. } => format!(" (its last {in_a_row}, and {total} in all)"),
+                };
+                let count = if Some(problem) == Condition::Ejected.problem() { &count } else { "" };
+                failing.insert(format!("{}{} {problem}{count}", replica.name(), of_tenant(Some(&tenant.name))));
             }
         }
         if failing.is_empty() {
             return None;
         }
         let problem = format!("the engine {}", some_of(failing.into_iter().collect()));
-        let fix = "check it, and this node's connection to it";
+        let may_contact_engines = self.pools.config().may_contact_engines;
+        let fix = if may_contact_engines { "check it, and this node's connection to it" } else { "see its log" };
         Some(Finding::new(Severity::Degraded, codes::ENGINES_UNHEALTHY, problem, fix))
     }
 
@@ -134,7 +173,7 @@ pub(crate) fn drained_models(pools: &Pools) -> Option<Finding> {
         return None;
     }
     let problem = format!("all engines of {} are drained, so its requests fail after the deadline", some_of(models));
-    let fix = "use `prefixd ctl engine undrain` or `add`";
+    let fix = "use `prefixd ctl engine undrain` or `prefixd ctl engine add`";
     Some(Finding::new(Severity::Degraded, codes::ENGINES_DRAINED, problem, fix))
 }
 
@@ -191,7 +230,10 @@ fn different_tokenizer(tenant: &str, model: &str) -> Finding {
         "the tokenizer of {model} in --tokenizer-models-dir produces different token ids than the engine of the \
          tenant {tenant}, which tokenizes the prompts instead"
     );
-    let fix = "copy the engine's tokenizer and chat template, and restart this node";
+    tokenizer_mismatch(problem, MISMATCH_CAUSES.to_owned())
+}
+
+fn tokenizer_mismatch(problem: String, fix: String) -> Finding {
     Finding::new(Severity::Degraded, codes::TOKENIZER_MISMATCH, problem, fix)
 }
 

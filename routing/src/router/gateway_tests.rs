@@ -1,8 +1,11 @@
 //! Which engines a gateway is sent to, with and without contact between the node and the engines.
 
 mod departures;
+mod large_pools;
+mod ledgers;
 mod long_prompts;
 mod readings;
+mod reports;
 mod stalls;
 mod wrong_tokens;
 
@@ -11,9 +14,10 @@ use crate::engines::failures::Observer;
 use crate::engines::names::EngineNames;
 use crate::pick::Progress;
 use crate::request::body::RequestBody;
-use crate::router::request::{Frontend, NO_ENGINES, RouteRequest};
+use crate::router::request::{Given, NO_ENGINES, RouteRequest};
 use crate::router::route::Route;
 use crate::router::ticket::NO_RESPONSE;
+use crate::router::wants::{LastResort, Wants};
 use crate::router::{Router, RouterConfig};
 use crate::{Freshness, IndexView, MemoryLimits, ReadIndex, Reason};
 use futures::StreamExt;
@@ -34,7 +38,6 @@ use std::collections::BTreeSet;
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 const BLOCK_TOKENS: u32 = 16;
@@ -100,7 +103,8 @@ fn report(replica: &str, prompt: &[u32]) -> ReportRequest {
 
 fn request<'a>(tenant: &'a str, body: &'a RequestBody, names: &'a EngineNames<'a>) -> RouteRequest<'a> {
     RouteRequest {
-        frontend: Frontend::RouteApi,
+        wants: Wants { takes_replica_ids: true, needs_prediction: true, ..Wants::default() },
+        given: Given::default(),
         tenant,
         pool: None,
         subset: None,
@@ -454,7 +458,7 @@ async fn an_engine_that_keeps_failing_is_avoided_briefly_and_only_by_its_tenant(
         site.respond("a", &[NO_RESPONSE]).await;
         assert_eq!(site.chosen().await, "b");
         assert_eq!(site.chosen_in("other", &[], &[]).await, "a b");
-        assert_eq!(site.router.findings()[0].problem, "the engine a.invalid:8000 fails requests");
+        assert_eq!(site.router.findings()[0].problem, r#"the engine a of the tenant "t" fails requests"#);
         sleep(10 * SECOND).await;
         assert_eq!(site.chosen().await, "a b");
     }
@@ -569,10 +573,9 @@ async fn replicas_without_an_address_are_named_only_to_gateways_that_can_use_an_
         }
 
         let body = site.body(&completion(1));
-        let began = &Notify::new();
-        let notes = &Default::default();
-        for frontend in [Frontend::Proxy(notes), Frontend::Picker { began, notes: None, has_message_timeout: true }] {
-            let request = RouteRequest { frontend, ..request("t", &body, &EngineNames::ANY) };
+        for (is_sent_by_node, last_resort) in [(true, LastResort::AnyEngine), (false, LastResort::AnyPod)] {
+            let wants = Wants { is_sent_by_node, last_resort, ..Wants::default() };
+            let request = RouteRequest { wants, ..request("t", &body, &EngineNames::ANY) };
             assert_eq!(site.router.route(&request).await.err(), Some(Reason::NoEngine));
         }
     }
@@ -587,6 +590,21 @@ async fn a_stored_response_is_continued_on_its_engine() {
         let route = site.route(&json!({"model": "m", "input": "more", "previous_response_id": replica})).await;
         assert_eq!((&*route.replica.id, route.reason), (replica, Reason::StoredResponse));
     }
+}
+
+#[tokio::test]
+async fn a_report_that_follows_the_next_request_names_the_engine_that_refuses_queries() {
+    let stubs = [StubEngine::with_model("m"), StubEngine::with_model("m")];
+    let mut site = Site::new(true);
+    site.register("t", "a", &stubs[0].url());
+    site.register("t", "b", &stubs[1].url());
+    let mut first = site.route_in("t", &json!({"model": "m", "input": "hi"}), &[], &["b"]).await.unwrap();
+    let next = json!({"model": "m", "input": "more", "previous_response_id": "resp_1"});
+    let mut next = std::pin::pin!(site.route(&next));
+    assert!(futures::poll!(&mut next).is_pending());
+    site.router.ticket(&mut first, None, Observer::Gateway).stored_response("resp_1");
+    let route = next.await;
+    assert_eq!((&*route.replica.id, route.reason), ("b", Reason::StoredResponse));
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,6 +4,9 @@ use crate::Reason;
 use crate::engines::config::DEFAULT_POOL;
 use crate::engines::engine::Engine;
 use crate::engines::filter::{Endpoints, Replicas, Subset};
+use crate::engines::large_pool::LARGE;
+use crate::engines::model_directory::ModelDirectory;
+use crate::engines::name_set::NameSet;
 use crate::engines::pool::Replica;
 use crate::engines::tenant::Tenant;
 use crate::router::request::RouteRequest;
@@ -27,7 +30,7 @@ pub(super) fn members(tenant: &Tenant, pool: Option<&str>, subset: Option<&Subse
 
 /// Like [`members`], but includes the replicas that only the frontend of a request can use.
 pub(super) fn members_for(tenant: &Tenant, pool: Option<&str>, request: &RouteRequest<'_>) -> Result<Members, Reason> {
-    find_members(tenant, pool, request.subset, request.is_for_gateway())
+    find_members(tenant, pool, request.subset, request.wants.takes_replica_ids)
 }
 
 /// Like [`members`], but includes the replicas that only gateways can use.
@@ -37,16 +40,34 @@ pub(super) fn members_for_gateways(tenant: &Tenant, pool: Option<&str>) -> Resul
 
 /// Replicas for the URLs that a gateway allows, and that the node doesn't know. A gateway can't add to a pool of the
 /// settings.
-pub(super) fn unregistered_allowed(tenant: &Tenant, pool: Option<&str>, request: &RouteRequest<'_>) -> Replicas {
-    if request.names.allowed.is_empty() || !request.is_for_gateway() {
+pub(super) fn unregistered_allowed(
+    tenant: &Tenant,
+    pool: Option<&str>,
+    request: &RouteRequest<'_>,
+    allowed: &NameSet,
+) -> Replicas {
+    if request.names.allowed.is_empty() || !request.wants.takes_replica_ids {
         return Replicas::new();
     }
     let pools = tenant.pools();
     if !pools.configured.is_open(pool) {
         return Replicas::new();
     }
-    let known = pools.known.iter().filter(|replica| replica.model.is_some() || replica.engine.is_listed());
-    tenant.inventory.allowed_replicas(&request.names.unknown_urls(known.map(Arc::as_ref)))
+    tenant.inventory.allowed_replicas(&pools.known_names().unknown_urls(request.names.allowed, allowed))
+}
+
+/// The directory of a pool; `None` if the tenant has so few replicas that a request can read them all.
+pub(super) fn directory(tenant: &Tenant, pool: Option<&str>, is_for_gateway: bool) -> Option<Arc<ModelDirectory>> {
+    let pools = tenant.pools();
+    if pools.len() <= LARGE {
+        return None;
+    }
+    let key = (pool.map(str::to_owned), is_for_gateway);
+    pools.directories.get(&key).or_else(|| {
+        let directory = Arc::new(ModelDirectory::new(find_members(tenant, pool, None, is_for_gateway).ok()?.replicas));
+        pools.directories.insert(key, Arc::clone(&directory));
+        Some(directory)
+    })
 }
 
 fn find_members(

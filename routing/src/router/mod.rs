@@ -5,8 +5,8 @@
 //!    large pool is reduced to a sample ([`crate::engines::large_pool`]).
 //! 3. Identify the prompt: its conversation, its tokens and its blocks.
 //! 4. Match its blocks in the index (`select`), and have the owner of the model pick a replica ([`crate::live`]).
-//!    If no engine has cache capacity, wait and start again at 2.
-//! 5. Track the response to its end (`ticket`).
+//!    If no engine has cache capacity, wait (`wait`) and start again at 2.
+//! 5. Track the response to its end (`ticket`), for a gateway by its reports (`open_requests`).
 //!
 //! `choose` runs these steps, and `by_cache` has steps 3 and 4. If a step fails, the choice is made without its result,
 //! left to the gateway, or made among the engines that are most likely to work. [`Reason::refusal_status`] lists the
@@ -14,15 +14,20 @@
 
 mod by_cache;
 mod choose;
+mod delivery;
 mod demand;
+mod exclusions;
 pub(crate) mod findings;
 #[cfg(test)]
 mod gateway_tests;
 mod members;
 mod model_engines;
+pub(crate) mod open_requests;
 pub(crate) mod plan;
 mod policy;
+pub(crate) mod pool_choice;
 mod queued;
+pub(crate) mod recorder;
 mod rejection;
 mod report;
 pub(crate) mod request;
@@ -36,12 +41,16 @@ mod shedding;
 mod sighting;
 pub(crate) mod steps;
 pub(crate) mod ticket;
+mod wait;
 pub(crate) mod waiting;
+pub(crate) mod wants;
 
 pub use demand::PoolDemand;
 pub use policy::ComparisonCommand;
-pub use request::{IndexLookup, PromptRequest};
+pub use report::EngineProblem;
+pub use request::PromptRequest;
 pub use waiting::AdmissionConfig;
+pub use wants::IndexLookup;
 
 use crate::engines::config::EngineConfig;
 use crate::engines::filter::{self, Filters, Serving};
@@ -49,6 +58,7 @@ use crate::engines::large_pool::PoolKey;
 use crate::engines::pool::Replica;
 use crate::engines::registry::PoolRegistry;
 use crate::engines::tenant::Tenant;
+use crate::hit_counts::HitCounts;
 use crate::identify::{Coverage, Identifier, PromptBlocks};
 use crate::journal::{Journal, JournalConfig};
 use crate::live::{Live, LiveState};
@@ -60,12 +70,13 @@ use crate::request::body::RequestBody;
 use crate::request::memory::{BodyMemory, ReservedBytes};
 use crate::request::parse::{completion_of, parse};
 use crate::request::prompt::Api;
-use crate::router::resolve::pool_of_model;
+use crate::router::pool_choice::pool_of_model;
 use crate::tokenize::PromptTokenizer;
 use crate::tokenize::tokens::Tokens;
 use crate::{IndexView, ReadIndex, Reason};
 use arc_swap::{ArcSwap, Guard};
 use members::members;
+use open_requests::OpenRequests;
 use parking_lot::Mutex;
 use prefixd_index::engine::ReplicaId;
 use prefixd_net::environment;
@@ -102,8 +113,11 @@ pub struct Router {
     admission: ArcSwap<AdmissionConfig>,
     pub(crate) body_memory: BodyMemory,
     waiting: WaitingRequests,
+    open: OpenRequests,
     metrics: Arc<RouterMetrics>,
     recent: Mutex<RecentReasons>,
+    /// The predictions for the requests that the journal doesn't get.
+    unrecorded: Mutex<HitCounts>,
 }
 
 impl fmt::Debug for Router {
@@ -129,13 +143,16 @@ impl Router {
             journal: Arc::clone(&journal),
             origin: environment::random(),
             predecessor_at: Mutex::default(),
+            peer_origins: Mutex::default(),
+            lost_origins: Default::default(),
+            apply_reports: Default::default(),
             index: Arc::clone(&index),
             pools: Arc::clone(&pools),
             identifier: Arc::clone(&identifier),
             outbox,
         };
         let body_memory = BodyMemory::new(memory.request_bytes(), metrics.memory.clone());
-        Arc::new(Self {
+        let router = Arc::new(Self {
             index,
             pools,
             identifier,
@@ -146,8 +163,18 @@ impl Router {
             waiting: WaitingRequests::new(body_memory.queue_bytes()),
             body_memory,
             metrics,
+            open: OpenRequests::default(),
             recent: Mutex::default(),
-        })
+            unrecorded: Mutex::default(),
+        });
+        let weak = Arc::downgrade(&router);
+        router.live.on_reports(move |tenant, reports| {
+            let Some(router) = weak.upgrade() else { return };
+            for report in &reports {
+                router.apply_report(tenant, report);
+            }
+        });
+        router
     }
 
     /// Metrics of the choices.
@@ -155,7 +182,7 @@ impl Router {
         &self.metrics
     }
 
-    /// The requests that have ended at the proxies of all nodes.
+    /// The requests that have ended on all nodes.
     pub fn journal(&self) -> &Arc<Journal> {
         &self.journal
     }
@@ -239,13 +266,13 @@ impl Router {
         };
         let index = self.index();
         let filters = self.filters();
-        let mut candidates = match Candidates::sample(&tenant, &pools, &key, environment::random(), filters) {
+        let sample = || Candidates::sample(&tenant, &pools, &key, environment::random(), filters, &Arc::default());
+        let mut candidates = match sample() {
             Some(sample) => sample,
-            None => prompt_candidates(tenant, key.pool.as_deref(), request, filters)?.or_sample(
-                &pools,
-                &key,
-                environment::random(),
-            ),
+            None => {
+                let all = prompt_candidates(Arc::clone(&tenant), key.pool.as_deref(), request, filters)?;
+                all.keep_if_large(&pools, &key).then(sample).flatten().unwrap_or(all)
+            }
         };
         let needs_placements = !request.token_ids.is_empty() && candidates.all().any(|one| !one.is_cache_known);
         let prompt = needs_placements.then(|| completion_of(name, request.cache_salt, request.token_ids)).flatten();

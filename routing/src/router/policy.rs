@@ -114,7 +114,7 @@ impl Router {
     fn plan_for(&self, resolved: &Resolved<'_>) -> Option<Arc<Plan>> {
         let plan = self.journal.comparisons().plan()?;
         let is_in_pool = *resolved.tenant.name == *plan.tenant && resolved.pool_name() == plan.pool;
-        (is_in_pool && resolved.request.frontend.notes().is_some() && now_us() < plan.end_us).then_some(plan)
+        (is_in_pool && resolved.request.wants.notes.is_some() && now_us() < plan.end_us).then_some(plan)
     }
 }
 

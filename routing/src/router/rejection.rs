@@ -6,7 +6,6 @@ use crate::engines::pool::Replica;
 use crate::identify::{BYTES_PER_TOKEN, ESTIMATE_MARGIN};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::Api;
-use crate::router::request::Frontend;
 use crate::router::resolve::{Resolved, has_several_models, is_model_away};
 use crate::router::select::{Candidates, Matches};
 use crate::router::waiting::LikelyRejection;
@@ -16,7 +15,8 @@ use std::sync::Arc;
 /// Sets [`crate::router::waiting::Notes::likely_rejection`] for a request that must wait, if it will probably be
 /// rejected.
 pub(super) fn note_likely_rejection(resolved: &Resolved<'_>, candidates: &Candidates, sequences: &[Matches]) {
-    let Frontend::Proxy(notes) = resolved.request.frontend else { return };
+    let wants = resolved.request.wants;
+    let Some(notes) = wants.notes.filter(|_| wants.is_sent_by_node) else { return };
     if notes.likely_rejection.get().is_some() || !allows_trial(resolved) {
         return;
     }

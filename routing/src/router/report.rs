@@ -3,21 +3,69 @@
 use crate::engines::health::Condition;
 use crate::engines::pool::Replica;
 use crate::engines::service::Service;
+use crate::hit_counts::HitCounts;
+use crate::journal::Errors;
 use crate::pick::Work;
 use crate::router::Router;
 use prefixd_proto::admin as wire;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+/// Errors in a row from which an engine that gets no canaries is said to fail.
+const FAILING_ERRORS: u64 = 3;
+
+/// What is wrong with an engine in service.
+#[derive(Debug)]
+pub struct EngineProblem {
+    /// Its tenant.
+    pub tenant: Arc<str>,
+    /// Its name in the records of requests.
+    pub name: Arc<str>,
+    /// The predicate of a sentence; `None` if no fault is known.
+    pub problem: Option<&'static str>,
+    /// True if it has failed its latest request, and gets no canaries that could show its recovery.
+    pub is_unproven: bool,
+}
+
 impl Router {
+    /// The predictions for this node's requests that have no record.
+    pub fn unrecorded_predictions(&self) -> HitCounts {
+        *self.unrecorded.lock()
+    }
+
+    /// The problems of all engines in service.
+    pub fn engine_problems(&self) -> Vec<EngineProblem> {
+        let mut all = Vec::new();
+        for tenant in self.pools.tenants() {
+            let pools = tenant.pools();
+            for replica in pools.all_for_gateways().filter(|replica| replica.engine.service() == Service::Active) {
+                let (problem, errors) = self.problem_of(&tenant.name, replica);
+                let (tenant, name) = (Arc::clone(&tenant.name), Arc::clone(replica.name()));
+                all.push(EngineProblem { tenant, name, problem, is_unproven: errors.is_unproven() });
+            }
+        }
+        all
+    }
+
+    /// The problem of a replica's engine, and its errors unless canaries judge it. The errors outlast an ejection.
+    pub(super) fn problem_of(&self, tenant: &Arc<str>, replica: &Replica) -> (Option<&'static str>, Errors) {
+        let problem = replica.engine.condition().problem();
+        if replica.engine.may_be_contacted() {
+            return (problem, Errors::default());
+        }
+        let errors = self.journal.errors_of(tenant, replica.name());
+        (problem.or(Condition::Ejected.problem().filter(|_| errors.in_a_row >= FAILING_ERRORS)), errors)
+    }
+
     /// True if an engine is served with a key that only this router still has.
     pub fn uses_previous_key(&self) -> bool {
         self.pools.tenants().iter().any(|tenant| tenant.pools().all().any(|replica| replica.engine.has_previous_key()))
     }
 
-    /// True if a gateway has asked this node for an engine.
+    /// True if a gateway has asked this node for an engine, or has called Choose on any node.
     pub fn has_gateways(&self) -> bool {
-        self.pools.tenants().iter().any(|tenant| tenant.frontends.has_gateways())
+        self.journal.has_reported_requests()
+            || self.pools.tenants().iter().any(|tenant| tenant.frontends.has_gateways())
     }
 
     /// True if the engines are of use to callers of the gRPC API.
@@ -99,10 +147,15 @@ impl Router {
     /// Adds the replicas that nobody has registered to the table of engines, and the role and health of each engine in
     /// a pool.
     pub fn complete_replica_table(&self, rows: &mut Vec<wire::Replica>) {
-        let pooled = self.pooled_replicas();
+        let mut pooled = self.pooled_replicas();
         let now_us = self.index().now_us;
         for ((tenant, _), replica) in pooled.iter().filter(|(_, replica)| replica.model.is_none()) {
             rows.push(row_without_events(tenant, replica, now_us));
+        }
+        for tenant in self.pools.tenants() {
+            for replica in &tenant.pools().for_gateways {
+                pooled.entry((tenant.name.to_string(), replica.id.to_string())).or_insert_with(|| Arc::clone(replica));
+            }
         }
         for row in rows {
             let Some(replica) = pooled.get(&(row.tenant.clone(), row.replica.clone())) else { continue };
@@ -112,7 +165,7 @@ impl Router {
             row.hit_rate = row.hit_rate.and(replica.scraped_load()).and_then(|load| load.hit_rate).or(row.hit_rate);
             if replica.engine.service() != Service::Active {
                 row.state = "draining".to_owned();
-            } else if let Some(problem) = replica.engine.condition().problem() {
+            } else if let Some(problem) = self.problem_of(&row.tenant.as_str().into(), replica).0 {
                 row.state = "down".to_owned();
                 row.problem.get_or_insert_with(|| problem.to_owned());
             }
@@ -125,9 +178,9 @@ impl Router {
         let now_us = self.index().now_us;
         for tenant in self.pools.tenants() {
             let pools = tenant.pools();
-            let mut ledger = tenant.ledger.lock();
             for replica in pools.all_for_gateways() {
-                all.insert((Arc::clone(&tenant.name), Arc::clone(&replica.id)), ledger.work(now_us, &replica.key));
+                let work = tenant.ledgers.of(&replica.key).work(now_us, &replica.key);
+                all.insert((Arc::clone(&tenant.name), Arc::clone(&replica.id)), work);
             }
         }
         all

@@ -5,15 +5,13 @@ use crate::engines::names::EngineNames;
 use crate::request::body::RequestBody;
 use crate::request::parse::api_of_path;
 use crate::request::prompt::{Api, Prompt};
-use crate::router::waiting::{Client, Notes};
+use crate::router::waiting::Client;
+use crate::router::wants::Wants;
 use prefixd_kinds::Kind;
 use prefixd_kinds::profile::Purpose;
 use prefixd_net::environment;
 use std::collections::BTreeSet;
-use std::num::NonZeroU64;
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
-use tokio::sync::Notify;
+use std::sync::Arc;
 use xxhash_rust::xxh3::Xxh3;
 
 /// Ends of the paths at which an engine computes something, besides those of the APIs with prompts.
@@ -31,92 +29,25 @@ const OTHER_INFERENCE_PATHS: [&str; 11] = [
     "/invocations",
 ];
 
-/// Wait after which a gateway's request is sent with its next poll. Envoy's routes time out after 15 s by default.
-const MAX_GATEWAY_WAIT: Duration = Duration::from_secs(3);
-
 /// Ids of engines.
 pub(crate) type EngineIds = BTreeSet<Arc<str>>;
 /// The excluded engines of a first attempt.
 pub(crate) static NO_ENGINES: EngineIds = EngineIds::new();
 
-/// Who asks. That decides how long a request may wait, and what happens if the router can't choose by its usual rules.
-#[derive(Copy, Clone)]
-pub(crate) enum Frontend<'a> {
-    /// The caller of `/v1/route` is answered at once, and chooses if the router can't.
-    RouteApi,
-    /// The same for a caller of Choose.
-    Choose(&'a ChooseCall<'a>),
-    /// The gateway chooses if the router can't, unless the pool is one of pods, for which it may have no load balancer.
-    /// The picker is notified when the request begins to wait.
-    Picker { began: &'a Notify, notes: Option<&'a Notes>, has_message_timeout: bool },
-    /// Nobody else can choose, nor name the pool.
-    Proxy(&'a Notes),
-}
-
-impl<'a> Frontend<'a> {
-    /// True if a request that has waited this long may continue to wait.
-    pub(super) fn tolerates(self, waited: Duration) -> bool {
-        match self {
-            Self::Proxy(_) => true,
-            Self::Picker { has_message_timeout, .. } => !has_message_timeout && waited < MAX_GATEWAY_WAIT,
-            Self::RouteApi | Self::Choose(_) => false,
-        }
-    }
-
-    /// The notes of a request that is recorded in the journal.
-    pub(super) fn notes(self) -> Option<&'a Notes> {
-        match self {
-            Self::Proxy(notes) => Some(notes),
-            Self::Picker { notes, .. } => notes,
-            Self::RouteApi | Self::Choose(_) => None,
-        }
-    }
-
-    /// The call, if the frontend is Choose.
-    pub(super) fn choose_call(self) -> Option<&'a ChooseCall<'a>> {
-        if let Self::Choose(call) = self { Some(call) } else { None }
-    }
-}
-
-/// What a caller of Choose sends besides a body, and what the router finds out for its answer.
-#[derive(Default)]
-pub(crate) struct ChooseCall<'a> {
-    /// The gateway's id of the request; `None` for a dry run.
-    pub(crate) gateway_id: Option<NonZeroU64>,
-    /// When the caller gives up.
-    pub(crate) deadline: Option<tokio::time::Instant>,
+/// What a caller gives in place of a body, or of its fields.
+#[derive(Copy, Clone, Default)]
+pub(crate) struct Given<'a> {
     /// The model, unless the body alone names it.
     pub(crate) model: &'a str,
     /// Token ids in place of a body, and their cache salt.
     pub(crate) token_ids: &'a [u32],
     pub(crate) cache_salt: &'a str,
-    /// The model or adapter that was looked for.
-    pub(crate) resolved_model: OnceLock<String>,
-    /// Set if the prompt was matched against registered engines.
-    pub(crate) lookup: OnceLock<IndexLookup>,
-}
-
-/// The lookup of a prompt's first sequence in the index.
-#[derive(Debug)]
-pub struct IndexLookup {
-    /// The model in the index.
-    pub model: Arc<str>,
-    /// Hash scheme of its engines.
-    pub scheme: Arc<str>,
-    /// Adapter; empty for the base model.
-    pub adapter: Arc<str>,
-    /// Prefix hash of each block; empty unless all tokens are exact.
-    pub hashes: Arc<[u64]>,
-    /// Tokens of a block.
-    pub block_tokens: u32,
-    /// True if the engines report their caches, but the prompt couldn't be tokenized.
-    pub lacks_tokens: bool,
 }
 
 /// A client's request, as a frontend describes it.
 #[derive(Clone, Copy)]
 pub(crate) struct RouteRequest<'a> {
-    pub(crate) frontend: Frontend<'a>,
+    pub(crate) wants: Wants<'a>,
     pub(crate) tenant: &'a str,
     /// Name of the pool; `None` for the default one.
     pub(crate) pool: Option<&'a str>,
@@ -130,6 +61,7 @@ pub(crate) struct RouteRequest<'a> {
     /// Path of the request; empty if it is unknown.
     pub(crate) path: &'a str,
     pub(crate) body: &'a RequestBody,
+    pub(crate) given: Given<'a>,
     /// Size of the whole body, if it was not received.
     pub(crate) body_bytes: usize,
     /// False if more of the body will follow, and the client hasn't said how much.
@@ -146,16 +78,6 @@ pub(crate) struct RouteRequest<'a> {
 }
 
 impl RouteRequest<'_> {
-    /// True if the request has arrived at the proxy.
-    pub(super) fn is_proxied(&self) -> bool {
-        matches!(self.frontend, Frontend::Proxy(_))
-    }
-
-    /// True if the caller sends the request itself, and can find an engine by its replica id.
-    pub(super) fn is_for_gateway(&self) -> bool {
-        !matches!(self.frontend, Frontend::Proxy(_) | Frontend::Picker { .. })
-    }
-
     /// Size of the body in bytes.
     pub(super) fn size(&self) -> usize {
         self.body.len().max(self.body_bytes)
@@ -164,13 +86,13 @@ impl RouteRequest<'_> {
     /// False for the native chat APIs, whose messages an engine converts by rules of its own.
     pub(super) fn can_be_tokenized(&self) -> bool {
         // Gateways also offer the common APIs without `/v1`.
-        !self.is_proxied() || !matches!(Kind::find_native_path(self.path), Some((_, Purpose::Chat)))
+        !self.wants.is_sent_by_node || !matches!(Kind::find_native_path(self.path), Some((_, Purpose::Chat)))
     }
 
     /// A hash that is the same when a client repeats the request. A body that the proxy streams is like no other.
     pub(super) fn fingerprint(&self, prompt: Option<&Prompt>) -> u64 {
         let is_complete = self.is_size_known && self.body.len() >= self.body_bytes;
-        if self.is_proxied() && !is_complete {
+        if self.wants.is_sent_by_node && !is_complete {
             return environment::random();
         }
         let mut hasher = Xxh3::new();
@@ -214,18 +136,4 @@ pub struct PromptRequest<'a> {
     pub cache_salt: &'a str,
     /// Hash of a prefix and the number of its tokens.
     pub prefix_hash: Option<(u64, u32)>,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_gateway_waits_briefly_and_only_without_a_message_timeout() {
-        let began = &Notify::new();
-        for (has_message_timeout, seconds, expected) in [(true, 0, false), (false, 2, true), (false, 4, false)] {
-            let picker = Frontend::Picker { began, notes: None, has_message_timeout };
-            assert_eq!(picker.tolerates(Duration::from_secs(seconds)), expected);
-        }
-    }
 }

@@ -2,24 +2,22 @@
 
 use crate::Reason;
 use crate::engines::client_keys::{PassedKey, Validity};
-use crate::engines::config::{DEFAULT_POOL, DefinedPools, EngineConfig};
+use crate::engines::config::{DefinedPools, EngineConfig};
 use crate::engines::engine::Engine;
 use crate::engines::filter::{self, Replicas};
 use crate::engines::health::Condition;
-use crate::engines::inventory::Pools;
-use crate::engines::large_pool::LARGE;
+use crate::engines::model_directory::ModelDirectory;
 use crate::engines::pool::Replica;
 use crate::engines::responses;
-use crate::engines::service::Service;
 use crate::engines::tenant::Tenant;
 use crate::request::body::MAX_MEMORY_WAIT;
 use crate::request::model_field::{find_model, model_in_query};
 use crate::request::parse::{api_of_path, completion_of};
 use crate::request::prompt::{Api, Prompt};
 use crate::request::sanitize::has_salt_of_key;
-use crate::router::members::{engines_of, members, members_for, unregistered_allowed};
-use crate::router::request::RouteRequest;
-use prefixd_index::limits::MAX_ID_BYTES;
+use crate::router::members::{directory, engines_of, members_for, unregistered_allowed};
+use crate::router::pool_choice::{is_down, is_outranked, pool_names, pool_of_engine, pool_of_model};
+use crate::router::request::{Given, RouteRequest};
 use prefixd_net::environment;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -46,47 +44,29 @@ pub(super) struct Resolved<'a> {
     fingerprint: OnceLock<u64>,
 }
 
-/// How likely the listed engines of a pool have a model, the most likely first.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Likelihood {
-    Serves,
-    /// Only draining engines serve it.
-    ServesWhileDraining,
-    /// Its engines have left, and had the model.
-    HasServed,
-    MayServe,
-    /// Its engines have been down since this node started, and the request could otherwise go to unlisted engines.
-    NeverSeen,
-    /// Only engines that aren't listed in the pool have it, or had it.
-    Unlisted,
-    Unlikely,
-    /// It has no engine now, but takes a request that would otherwise go to unlisted engines without the model.
-    Empty,
-}
-
 impl<'a> Resolved<'a> {
     /// Parses a request. At the proxy, a request without a pool uses the first pool that has its stored response or its
     /// model.
     pub(super) async fn new(tenant: Arc<Tenant>, request: &'a RouteRequest<'a>, config: &EngineConfig) -> Self {
-        let max_wait = if request.is_proxied() { MAX_MEMORY_WAIT } else { GATEWAY_MEMORY_WAIT };
-        let call = request.frontend.choose_call();
-        let prompt = match call.filter(|call| !call.token_ids.is_empty()) {
-            Some(call) => completion_of(call.model, call.cache_salt, call.token_ids).map(Arc::new),
-            None => request.body.parse(request.path, max_wait).await,
+        let max_wait = if request.wants.is_sent_by_node { MAX_MEMORY_WAIT } else { GATEWAY_MEMORY_WAIT };
+        let Given { model: given_model, token_ids, cache_salt } = request.given;
+        let prompt = match token_ids {
+            [] => request.body.parse(request.path, max_wait).await,
+            _ => completion_of(given_model, cache_salt, token_ids).map(Arc::new),
         };
         let model = match &prompt {
             Some(prompt) => prompt.model.clone(),
-            None if request.is_proxied() => model_of_other_request(&tenant, request).await,
-            None => call.map(|call| call.model.to_owned()).unwrap_or_default(),
+            None if request.wants.is_sent_by_node => model_of_other_request(&tenant, request).await,
+            None => given_model.to_owned(),
         };
-        if let Some(call) = call {
-            call.resolved_model.get_or_init(|| model.clone());
+        if let Some(looked_up) = request.wants.looked_up {
+            looked_up.model.get_or_init(|| model.clone());
         }
         let is_key_doubtful = is_key_doubtful(&tenant, request, &model).await;
         // Only the proxy sets the salts of keys. Any other caller could use one to test another tenant's prompts.
-        let may_have_any_salt = request.is_proxied() || config.trusts_clients || !config.separates_tenants;
+        let may_have_any_salt = request.wants.is_sent_by_node || config.trusts_clients || !config.separates_tenants;
         let prompt = prompt.filter(|prompt| !is_key_doubtful && (may_have_any_salt || !has_salt_of_key(prompt)));
-        if let Some((notes, prompt)) = request.frontend.notes().zip(prompt.as_ref()) {
+        if let Some((notes, prompt)) = request.wants.notes.zip(prompt.as_ref()) {
             notes.stream.get_or_init(|| prompt.stream);
         }
         let mut resolved = Self {
@@ -107,7 +87,7 @@ impl<'a> Resolved<'a> {
 
     /// True if the router chooses the pool.
     fn is_pool_open(&self) -> bool {
-        self.request.is_proxied() && self.request.pool.is_none()
+        self.request.wants.is_sent_by_node && self.request.pool.is_none()
     }
 
     fn choose_pool(&mut self) {
@@ -149,7 +129,11 @@ impl<'a> Resolved<'a> {
 
     /// Memory of the body and the prompt while the request waits.
     pub(super) fn memory_bytes(&self) -> usize {
-        self.request.body.len() + self.prompt.as_deref().map_or(0, Prompt::bytes_without_text)
+        let RouteRequest { body, given, names, .. } = self.request;
+        let name_bytes: usize =
+            names.allowed.iter().chain(names.excluded).map(|name| size_of_val(name) + name.len()).sum();
+        let prompt_bytes = self.prompt.as_deref().map_or(0, Prompt::bytes_without_text);
+        body.len() + size_of_val(given.token_ids) + name_bytes + prompt_bytes
     }
 
     /// Calls [`Prompt::release_text`], unless the prompt is still being tokenized. Call it before each wait.
@@ -204,6 +188,19 @@ impl<'a> Resolved<'a> {
     /// The engine that has the request's stored response, in its pool or in any.
     async fn find_owner(&self, in_any_pool: bool) -> Option<Arc<Engine>> {
         let id = self.stored_response_id()?;
+        let directory = self.directory().filter(|_| !in_any_pool);
+        let mut replicas = match directory.as_ref().and_then(|directory| directory.replicas(&self.model)) {
+            Some(found) => found.serving.replicas.clone(),
+            None => self.possible_owners(in_any_pool),
+        };
+        let allowed = self.request.names.allowed.iter().map(String::as_str).collect();
+        replicas.extend(unregistered_allowed(&self.tenant, self.pool.as_deref(), self.request, &allowed));
+        let key = self.request.authorization.cloned();
+        Box::pin(self.tenant.responses.owner(id, engines_of(&replicas), &self.tenant.client, key.as_deref())).await
+    }
+
+    /// The members of the request's pool, or of any, that may have stored a response of its model.
+    fn possible_owners(&self, in_any_pool: bool) -> Replicas {
         let pools = self.tenant.pools();
         let names = if in_any_pool { pool_names(&pools).collect() } else { vec![self.pool.as_deref()] };
         let mut replicas = Replicas::new();
@@ -215,12 +212,14 @@ impl<'a> Resolved<'a> {
         if in_any_pool {
             replicas.retain(|replica| !is_outranked(&self.tenant, replica));
         }
-        if let Some(serving) = filter::serving(&replicas, &self.model).filter(|_| !self.model.is_empty()) {
-            replicas = serving.replicas;
-        }
-        replicas.extend(unregistered_allowed(&self.tenant, self.pool.as_deref(), self.request));
-        let key = self.request.authorization.cloned();
-        Box::pin(self.tenant.responses.owner(id, engines_of(&replicas), &self.tenant.client, key.as_deref())).await
+        let serving = filter::serving(&replicas, &self.model).filter(|_| !self.model.is_empty());
+        serving.map_or(replicas, |serving| serving.replicas)
+    }
+
+    /// The directory of the request's pool, unless the pool is small or the gateway has a subset.
+    pub(super) fn directory(&self) -> Option<Arc<ModelDirectory>> {
+        let RouteRequest { subset, wants, .. } = self.request;
+        subset.is_none().then(|| directory(&self.tenant, self.pool.as_deref(), wants.takes_replica_ids))?
     }
 }
 
@@ -267,10 +266,6 @@ async fn is_key_doubtful(tenant: &Tenant, request: &RouteRequest<'_>, model: &st
     }
 }
 
-fn is_down(replica: &Replica) -> bool {
-    replica.engine.condition().problem().is_some()
-}
-
 /// The model of a request without a JSON body that was parsed; empty if none is found, or if it doesn't matter.
 async fn model_of_other_request(tenant: &Tenant, request: &RouteRequest<'_>) -> String {
     if let Some(name) = request.path.strip_prefix("/v1/models/") {
@@ -292,101 +287,4 @@ async fn model_of_other_request(tenant: &Tenant, request: &RouteRequest<'_>) -> 
     };
     let found = environment::run_blocking(find).await;
     found.flatten().unwrap_or_default()
-}
-
-/// Names of all pools. The default pool comes first, and is `None`.
-fn pool_names(pools: &Pools) -> impl Iterator<Item = Option<&str>> {
-    let named = pools.defined.keys().map(String::as_str).filter(|name| *name != DEFAULT_POOL);
-    [None].into_iter().chain(named.map(Some))
-}
-
-/// The first pool in which an engine is listed, or else the default pool.
-fn pool_of_engine(tenant: &Tenant, engine: &Engine) -> Option<String> {
-    let pools = tenant.pools();
-    for name in pool_names(&pools) {
-        let pool = pools.configured.name(name);
-        let Ok(members) = members(tenant, name, None) else { continue };
-        if members.replicas.iter().any(|replica| replica.engine.id == engine.id && pools.is_listed_in(pool, replica)) {
-            return name.map(str::to_owned);
-        }
-    }
-    None
-}
-
-/// The first pool that has a model, or else the first that may have it. Engines that have only registered get a model
-/// only if they have it, and no listed engine may have it.
-pub(super) fn pool_of_model(tenant: &Tenant, model: &str) -> Option<String> {
-    let pools = tenant.pools();
-    // Without a named pool, there is no choice.
-    pool_names(&pools).nth(1)?;
-    if pools.len() <= LARGE || model.len() > MAX_ID_BYTES {
-        return likeliest_pool(tenant, &pools, model);
-    }
-    if let Some(pool) = pools.of_model.get(model) {
-        return pool;
-    }
-    let pool = likeliest_pool(tenant, &pools, model);
-    pools.of_model.insert(model.to_owned(), pool.clone());
-    pool
-}
-
-/// True if an engine has only registered, and listed pools get the requests for all its models.
-pub(crate) fn is_outranked(tenant: &Tenant, replica: &Replica) -> bool {
-    if replica.engine.is_listed() {
-        return false;
-    }
-    let mut models = replica.engine.model_names().into_iter().flatten().chain(replica.base_model());
-    models.all(|model| pool_of_model(tenant, &model).is_some())
-}
-
-fn likeliest_pool(tenant: &Tenant, pools: &Pools, model: &str) -> Option<String> {
-    let mut rated = Vec::new();
-    let mut has_unlisted = false;
-    for name in pool_names(pools) {
-        let pool = pools.configured.name(name);
-        let replicas = members(tenant, name, None).map(|members| members.replicas);
-        let (listed, unlisted): (Replicas, Replicas) =
-            replicas.unwrap_or_default().into_iter().partition(|replica| pools.is_listed_in(pool, replica));
-        if !listed.is_empty() {
-            rated.push((likelihood(&listed, model), name));
-        } else if has_unlisted {
-            rated.push((Likelihood::Empty, name));
-        }
-        let is_unseen = !listed.is_empty() && listed.iter().all(|replica| replica.has_served(model).is_none());
-        if has_unlisted && is_unseen {
-            rated.push((Likelihood::NeverSeen, name));
-        }
-        has_unlisted |= !unlisted.is_empty();
-        if unlisted.iter().any(|replica| replica.has_served(model) == Some(true)) {
-            rated.push((Likelihood::Unlisted, name));
-        }
-        if tenant.models.of_pool.get(pool).is_none_or(|latest| latest != model) {
-            continue;
-        }
-        // A reload may have just replaced the default pool by a pool whose models aren't known yet.
-        let is_new = |replica: &Arc<Replica>| replica.engine.condition() == Condition::Unknown;
-        if pools.defined.contains_key(pool) {
-            rated.push((Likelihood::HasServed, name));
-        } else if !pools.all().any(is_new) {
-            rated.push((Likelihood::Unlisted, name));
-        }
-    }
-    let (_, name) = rated.into_iter().min_by(|a, b| a.0.cmp(&b.0))?;
-    name.map(str::to_owned)
-}
-
-fn likelihood(replicas: &[Arc<Replica>], model: &str) -> Likelihood {
-    let mut serving = replicas.iter().filter(|replica| replica.has_served(model) == Some(true));
-    if serving.clone().any(|replica| replica.engine.service() == Service::Active) {
-        return Likelihood::Serves;
-    }
-    if serving.next().is_some() {
-        return Likelihood::ServesWhileDraining;
-    }
-    if replicas.iter().any(|replica| may_serve(replica, model)) { Likelihood::MayServe } else { Likelihood::Unlikely }
-}
-
-/// True if a replica runs, but hasn't listed its models.
-fn may_serve(replica: &Replica, model: &str) -> bool {
-    !model.is_empty() && replica.has_served(model).is_none() && !is_down(replica)
 }

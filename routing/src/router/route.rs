@@ -4,6 +4,7 @@ use crate::Reason;
 use crate::engines::pool::Replica;
 use crate::engines::tenant::Tenant;
 use crate::identify::Placed;
+use crate::identify::accuracy::ExpectedUsage;
 use crate::journal::Evidence;
 use crate::live::Assigned;
 use crate::pick::Estimate;
@@ -39,6 +40,10 @@ pub struct Route {
     pub is_estimate: bool,
     /// True if `prompt_tokens` is the engine's count.
     pub has_exact_length: bool,
+    /// True if the engine is known to compute the tokens that the node has for the prompt.
+    are_tokens_confirmed: bool,
+    /// A ticket takes this, and compares it with the response.
+    pub(super) expected_usage: Option<ExpectedUsage>,
     /// The engine's token ids of the whole prompt, if the caller wants them and they are known.
     pub token_ids: Option<Arc<[u32]>>,
     pub(crate) summary: RequestSummary,
@@ -64,6 +69,8 @@ pub(super) struct PromptRecords {
     pub(super) evidence: Option<Box<Evidence>>,
     pub(super) placements: Option<Placed>,
     pub(super) decoder_placements: Option<Placed>,
+    pub(super) expected_usage: Option<ExpectedUsage>,
+    pub(super) are_tokens_confirmed: bool,
 }
 
 /// The request that a route belongs to. This data outlives the parsed prompt, whose memory other requests need.
@@ -135,7 +142,35 @@ impl Route {
             evidence: records.evidence,
             placements: records.placements,
             decoder_placements: records.decoder_placements,
+            expected_usage: records.expected_usage,
+            are_tokens_confirmed: records.are_tokens_confirmed,
         }
+    }
+
+    /// The route of a request of which only the replica is known.
+    pub(super) fn of_earlier_choice(replica: Arc<Replica>, assigned: Assigned) -> Self {
+        let selection = Selection {
+            replica,
+            plan: Plan::Direct,
+            reason: Reason::Load,
+            prompt_tokens: 0,
+            cached_tokens: 0,
+            best_cached_tokens: 0,
+            is_estimate: true,
+            has_exact_length: false,
+            estimates: Vec::new(),
+            assigned,
+            best_candidate_tokens: 0,
+            unreported_tokens: 0,
+            claim: Default::default(),
+        };
+        Self::new(selection, RequestSummary::default(), None, PromptRecords::default())
+    }
+
+    /// True if a gateway may take both counts for the engine's.
+    pub(crate) fn is_exact(&self) -> bool {
+        let is_computed = !self.is_estimate && self.has_exact_length;
+        is_computed && self.are_tokens_confirmed && !self.computing().ignores_resume_points
     }
 
     /// The prefill replica, if the pool has separate roles and a transfer pays off.

@@ -22,6 +22,8 @@ pub(super) struct Selection {
     pub(super) assigned: Assigned,
     /// The most tokens of the prompt that any candidate has cached.
     pub(super) best_candidate_tokens: u32,
+    /// See [`crate::journal::Evidence::unreported_tokens`].
+    pub(super) unreported_tokens: u32,
     pub(super) claim: Claim,
 }
 

@@ -10,7 +10,11 @@ use crate::router::Router;
 use crate::router::resolve::Resolved;
 use crate::router::select::Candidates;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
+
+/// A request that may wait no longer than this would soon add to the engines' queues, so it isn't spared.
+const MIN_SPARED_PATIENCE: Duration = Duration::from_secs(5);
 
 impl Router {
     /// The filters for a request that these replicas serve. If all are at the limit, they remain candidates for a
@@ -18,7 +22,9 @@ impl Router {
     pub(super) fn filters_for(&self, resolved: &Resolved<'_>, replicas: &[Arc<Replica>], policy: Policy) -> Filters {
         let request = resolved.request;
         let filters = self.request_filters(resolved);
-        let may_wait = self.orders_prefills(policy) && request.is_proxied() && !resolved.is_key_doubtful;
+        let may_wait = self.orders_prefills(policy)
+            && request.wants.patience.limit > MIN_SPARED_PATIENCE
+            && !resolved.is_key_doubtful;
         if filters.max_waiting_requests == 0 || !may_wait || !is_spared(resolved, replicas) {
             return filters;
         }
@@ -50,5 +56,5 @@ impl Router {
 /// True if the queues of these replicas are charged to another key than the request's.
 fn is_spared(resolved: &Resolved<'_>, replicas: &[Arc<Replica>]) -> bool {
     let Some(replica) = replicas.first() else { return false };
-    resolved.tenant.ledger.lock().has_busier_key(&replica.key, resolved.request.client.id.0)
+    resolved.tenant.ledgers.of(&replica.key).has_busier_key(&replica.key, resolved.request.client.id.0)
 }

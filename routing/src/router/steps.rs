@@ -14,7 +14,7 @@ use prefixd_kinds::Kind;
 
 /// Removes the prefill engines that can't transfer their blocks.
 pub(super) fn limit_prefill_engines(resolved: &Resolved<'_>, candidates: &mut Candidates) {
-    if resolved.request.is_proxied() {
+    if resolved.request.wants.is_sent_by_node {
         let is_concurrent = candidates.decode.iter().any(|replica| replica.requires_two_steps());
         candidates
             .prefill
@@ -27,7 +27,7 @@ pub(super) fn set_effective_roles(resolved: &Resolved<'_>, candidates: &Candidat
     if candidates.decode.iter().all(|replica| replica.role == Role::Both) {
         return;
     }
-    let is_proxied = resolved.request.is_proxied();
+    let is_proxied = resolved.request.wants.is_sent_by_node;
     let sources = if candidates.prefill.is_empty() { &candidates.decode } else { &candidates.prefill };
     let can_separate = allows_two_steps(resolved) && sources.iter().all(|replica| replica.engine.can_transfer());
     for (candidate, replica) in described.iter_mut().zip(&candidates.decode) {
@@ -48,7 +48,7 @@ pub(super) fn set_effective_roles(resolved: &Resolved<'_>, candidates: &Candidat
 /// # Errors
 /// The request needs a second engine, and there is none. The choice is then withdrawn.
 pub(super) fn check_second_engine(resolved: &Resolved<'_>, selection: &mut Selection) -> Result<(), Reason> {
-    if !resolved.request.is_proxied() || !selection.replica.requires_two_steps() {
+    if !resolved.request.wants.is_sent_by_node || !selection.replica.requires_two_steps() {
         return Ok(());
     }
     if !resolved.may_generate() || resolved.owner.is_some() {
@@ -69,7 +69,7 @@ pub(crate) fn has_other_prefill_engine(route: &Route) -> bool {
 
 /// True if the engine of a request may be told to pull blocks. Only the proxy can repeat a request whose pull hangs.
 pub(super) fn allows_pull(resolved: &Resolved<'_>) -> bool {
-    resolved.request.is_proxied() && allows_two_steps(resolved)
+    resolved.request.wants.is_sent_by_node && allows_two_steps(resolved)
 }
 
 /// True if both engines would see the same single prompt, and the response needs nothing else from the prefill.

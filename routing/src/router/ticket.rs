@@ -5,6 +5,7 @@ use crate::engines::engine::{Engine, Serves};
 use crate::engines::failures::{Blame, Observer};
 use crate::engines::health::{Caller, TimedPrefill};
 use crate::engines::silent_requests::Receiver;
+use crate::identify::accuracy::ExpectedUsage;
 use crate::identify::{Identifier, Outcome, Placed};
 use crate::live::Assigned;
 use crate::metrics::RouterMetrics;
@@ -59,6 +60,7 @@ pub(crate) struct Ticket {
     /// Where the prompt was recorded to be. That is tentative until the first token.
     placements: Option<Placed>,
     decoder_placements: Option<Placed>,
+    expected_usage: Option<ExpectedUsage>,
     /// True if the proxy runs a separate prefill, so that the decode engine lacks the prompt if the client leaves
     /// early.
     has_separate_prefill: bool,
@@ -127,6 +129,7 @@ impl Router {
             timed_prefill,
             placements: route.placements.take(),
             decoder_placements: route.decoder_placements.take(),
+            expected_usage: route.expected_usage.take(),
             has_separate_prefill: observer == Observer::Proxy && route.prefill().is_some(),
             identifier: Arc::clone(&self.identifier),
             metrics: Arc::clone(&self.metrics),
@@ -220,6 +223,7 @@ impl Ticket {
         if let Some(counted) = self.engine.record_usage(ending.usage) {
             self.metrics.add(counted);
         }
+        self.check_usage(ending.usage);
         let Usage { prompt_tokens, cached_tokens, output_tokens } = ending.usage;
         for (kind, tokens) in [("prompt", prompt_tokens), ("cached", cached_tokens), ("output", output_tokens)] {
             if let Some(tokens) = tokens {
@@ -230,6 +234,13 @@ impl Ticket {
             self.fail(status);
         }
         ending
+    }
+
+    /// Compares the first usage that has the prompt's tokens with the prediction.
+    pub(crate) fn check_usage(&mut self, usage: Usage) {
+        if let Some(expected) = self.expected_usage.take_if(|_| usage.prompt_tokens.is_some()) {
+            self.identifier.accuracy.record_usage(&expected, usage);
+        }
     }
 
     /// Records that the gateway still waits for the end of the response.
@@ -348,9 +359,8 @@ impl Ticket {
         self.close(false);
     }
 
-    /// See [`Assigned::is_taken_over`].
-    pub(crate) fn is_taken_over(&self) -> bool {
-        self.assigned.is_taken_over()
+    pub(crate) fn assigned(&self) -> &Assigned {
+        &self.assigned
     }
 
     /// Records the id under which the engine has stored the response.
@@ -358,10 +368,7 @@ impl Ticket {
         if self.state == State::Failed {
             return;
         }
-        self.assigned.tenant.responses.remember(id, &self.engine.id);
-        if !self.engine.may_be_contacted() {
-            self.assigned.publish_response_owner(id, &self.engine.id);
-        }
+        self.assigned.record_response_owner(id, &self.engine);
         if let Some(client) = self.author.filter(|_| self.is_inference) {
             self.assigned.assign_response(id, client);
         }

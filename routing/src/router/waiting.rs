@@ -8,7 +8,7 @@ use crate::{Reason, Waits};
 use axum::http::{HeaderMap, HeaderName};
 use parking_lot::Mutex;
 use prefixd_kinds::instructions::PRIORITY_HEADER;
-use prefixd_net::keys::{ClientId, Key};
+use prefixd_net::keys::{self, ClientId, Key};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -113,6 +113,19 @@ pub(crate) struct Client {
 }
 
 impl Client {
+    /// The client that a gateway names. Empty names and zeros stand for no value.
+    pub(crate) fn named(tenant: &str, name: &str, weight: u32, priority: i32, session: &str) -> Self {
+        let id = ClientId(keys::hash(&[b"gateway", tenant.as_bytes(), name.as_bytes()]) as u64);
+        Self {
+            id: if name.is_empty() { ClientId::of_headers(None, None) } else { id },
+            priority: (priority != 0).then(|| priority.clamp(-MAX_PRIORITY, MAX_PRIORITY)),
+            session: (!session.is_empty()).then(|| xxh3_64(session.as_bytes())),
+            weight: u8::try_from(weight).unwrap_or(u8::MAX).into(),
+            has_rivals: !name.is_empty() || priority != 0,
+            ..Self::default()
+        }
+    }
+
     /// Applies a key of the token file. A header can only lower the priority of a key that has one.
     pub(crate) fn with_key(self, key: &Key) -> Self {
         let priority = key.priority.map(i32::from).into_iter().chain(self.priority).min();
@@ -167,6 +180,21 @@ pub(crate) struct Notes {
     pub(crate) likely_rejection: OnceLock<LikelyRejection>,
 }
 
+impl Notes {
+    /// A copy of the notes that describe a finished choice.
+    pub(crate) fn of_choice(&self) -> Self {
+        Self {
+            model: self.model.clone(),
+            pool: self.pool.clone(),
+            policy: self.policy.clone(),
+            stream: Arc::clone(&self.stream),
+            queued_at: self.queued_at.clone(),
+            waits: Mutex::new(self.waits.lock().clone()),
+            likely_rejection: OnceLock::new(),
+        }
+    }
+}
+
 /// The router's guess that the engines will reject a request.
 pub(crate) struct LikelyRejection {
     /// The engine to ask.
@@ -176,6 +204,21 @@ pub(crate) struct LikelyRejection {
     pub(crate) expects_not_found: bool,
     /// A hash that is the same when a client repeats the request.
     pub(crate) fingerprint: u64,
+}
+
+/// One attempt to choose an engine for a request.
+#[derive(Copy, Clone)]
+pub(super) struct Round {
+    /// Time for which the request has been queued.
+    pub(super) waited: Duration,
+    /// True if the request has already waited at this node. Engines are not queried for it again.
+    pub(super) is_repeated: bool,
+    /// False if the request gets an engine although none has room.
+    pub(super) may_wait: bool,
+    /// Distinguishes equal requests in the queue.
+    pub(super) nonce: u64,
+    /// The pool's policy, which may change while a request waits.
+    pub(super) policy: Policy,
 }
 
 /// Why a request must wait or can't be routed.

@@ -189,6 +189,8 @@ pub(super) struct TokenizerChecks(Mutex<BTreeMap<(TenantModel, String), Check>>)
 #[derive(Debug)]
 struct Check {
     engine_version: String,
+    /// See [`LocalModel::digest`].
+    digest: u64,
     started: Instant,
     verdict: watch::Sender<Option<Verdict>>,
 }
@@ -204,7 +206,7 @@ impl TokenizerChecks {
     ) -> watch::Receiver<Option<Verdict>> {
         let key = ((Arc::clone(&target.tenant), Arc::clone(&target.model)), target.pool.clone());
         let mut checks = self.0.lock();
-        let known = checks.get(&key);
+        let known = checks.get(&key).filter(|check| check.digest == local.digest());
         let verdict = known.map_or_else(watch::Sender::default, |check| check.verdict.clone());
         // Engines of two versions may alternate during an update.
         let is_settled = |check: &Check| {
@@ -213,12 +215,20 @@ impl TokenizerChecks {
         if known
             .is_none_or(|check| check.started.elapsed() >= if is_settled(check) { INTERVAL } else { RETRY_INTERVAL })
         {
-            let check =
-                Check { engine_version: target.version.clone(), started: Instant::now(), verdict: verdict.clone() };
+            let (engine_version, digest) = (target.version.clone(), local.digest());
+            let check = Check { engine_version, digest, started: Instant::now(), verdict: verdict.clone() };
             checks.insert(key, check);
             tokio::spawn(compare(target.clone(), Arc::clone(local), cache.clone(), verdict.clone()));
         }
         verdict.subscribe()
+    }
+
+    pub(super) fn has_answer(&self, model: TenantModel, pool: &str) -> bool {
+        let checks = self.0.lock();
+        checks
+            .get(&(model, pool.to_owned()))
+            .and_then(|check| *check.verdict.borrow())
+            .is_some_and(|one| one.has_answer)
     }
 
     /// Results for plain chats, by tenant and model. A difference in one pool counts for the model.

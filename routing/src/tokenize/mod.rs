@@ -1,6 +1,6 @@
 //! Tokenizes a request's prompt. The node's own tokenizer ([`Tokenizers`]) is used where it agrees with the engine's
 //! tokenizer ([`check`]); otherwise an engine tokenizes the prompt (`remote`). If the node may contact no engine, it
-//! trusts its own tokenizer. Text is neither stored nor logged.
+//! uses its own tokenizer unchecked. Text is neither stored nor logged.
 
 mod cache;
 pub mod check;
@@ -106,6 +106,16 @@ impl PromptTokenizer {
         self.checks.states()
     }
 
+    /// Digest of this node's tokenizer files for a model; 0 if it has none.
+    pub(crate) fn digest(&self, model: &str) -> u64 {
+        self.local.model(model).map_or(0, |local| local.digest())
+    }
+
+    /// True if an engine of a pool has tokenized the examples of [`check`].
+    pub(crate) fn is_checked(&self, model: TenantModel, pool: Option<&str>) -> bool {
+        self.checks.has_answer(model, pool.unwrap_or_default())
+    }
+
     /// Prepares to tokenize a prompt. Returns a future for the tokens of its first sequences, and true if no engine
     /// call is needed. With `wants_exact`, an estimate is only used if exact tokens are unavailable.
     pub(crate) fn tokenize(
@@ -121,7 +131,7 @@ impl PromptTokenizer {
             .local
             .model(&target.model)
             .filter(|_| check::may_tokenize_on_node(&target, &prompt))
-            .map(|local| (Arc::clone(local), self.checks.verdict(&target, local, &self.cache)));
+            .map(|local| (Arc::clone(&local), self.checks.verdict(&target, &local, &self.cache)));
         let source = local.as_ref().map_or(Source::Engine, |(_, verdict)| {
             verdict.borrow().map_or(Source::NodeUnchecked, |verdict| verdict.source(&prompt))
         });
@@ -155,7 +165,7 @@ impl PromptTokenizer {
 
     /// Tokenizes a prompt with the node's tokenizer, if it has one, without comparing that with an engine's.
     fn tokenize_alone(&self, target: Target, prompt: Arc<Prompt>) -> BoxFuture<'static, Option<Vec<Tokens>>> {
-        let Some(local) = self.local.model(&target.model).cloned() else { return Box::pin(std::future::ready(None)) };
+        let Some(local) = self.local.model(&target.model) else { return Box::pin(std::future::ready(None)) };
         let can_render = prompt.conversation().is_none_or(Conversation::can_be_rendered_on_node);
         let is_exact = can_render && check::may_tokenize_on_node(&target, &prompt);
         let cache = self.cache.clone();

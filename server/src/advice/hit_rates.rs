@@ -31,6 +31,9 @@ pub struct HitRates {
     pub is_incomplete: bool,
     /// Share of the prompt tokens that were cached according to the index.
     pub predicted: Option<f64>,
+    /// True if `predicted` is largely an estimate, because prompts had no tokens, or engines no reports.
+    #[serde(default)]
+    pub is_estimated: bool,
 }
 
 impl HitRates {
@@ -45,7 +48,16 @@ impl HitRates {
             is_mean: counted.is_none() && mean.is_some(),
             is_incomplete: false,
             predicted: share(predicted, asked),
+            is_estimated: false,
         }
+    }
+
+    /// Replaces the predicted rate with that of some prompt tokens by interval, of which `estimated` had no exact
+    /// prediction.
+    pub fn set_prediction(&mut self, asked: &[u64], matched: &[u64], estimated: u64) {
+        let [asked, matched] = [asked, matched].map(|tokens| tokens.iter().sum::<u64>() as f64);
+        self.predicted = (asked > 0.0).then(|| (matched / asked).min(1.0));
+        self.is_estimated = estimated as f64 > MIN_DIFFERENCE * asked;
     }
 }
 

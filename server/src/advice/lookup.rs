@@ -21,7 +21,7 @@ const NO_RESUME_POINT_END: &str = "no_resume_point";
 /// The fix for gaps in the entries of an engine that has registered with the index.
 pub(crate) const REGISTERED_GAP_FIX: &str = "check that the index and the tenant's quota aren't full, and that the \
     producer reports whole prompts; a sidecar that started beside a warm engine lacks the engine's offloaded blocks, \
-    so restart the engine, or reset its cache as docs/index/run-a-sidecar.md describes";
+    so restart the engine, or reset its cache as docs/connect-engines.md describes";
 /// The fix for gaps in the entries of other replicas.
 pub(crate) const UNREGISTERED_GAP_FIX: &str =
     "start the nodes with --match-rule deepest-block, or let the producer report its blocks again within the TTL";
@@ -94,7 +94,7 @@ fn explain_gate(gate: Gate, request: &LookupRouteRequest, response: &ExplainRout
             tenant's policy, or send prefix_hash."
             .into(),
         Gate::Untokenized => "The node couldn't tokenize the request's text, or the request exceeds the limit for \
-            token ids. See docs/index/tokenize-prompts.md for how to set up tokenization."
+            token ids. See docs/tokenize-prompts.md for how to set up tokenization."
             .into(),
         Gate::NoFullBlock => "The token ids don't fill a block. Prompts shorter than one block get no hint.".into(),
         Gate::NoInput => "The request has no block_hashes, prefix_hash or token_ids. Send one of them.".into(),

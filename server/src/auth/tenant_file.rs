@@ -226,6 +226,16 @@ mod tests {
     }
 
     #[test]
+    fn lines_may_end_in_any_way() {
+        for end in ["\n", "\r\n", "\r"] {
+            let parse = |lines: &[&str]| KeysByToken::parse(lines.join(end).as_bytes());
+            let keys = parse(&["# gateways", "a t", "", "b t", ""]).unwrap();
+            assert!(["a", "b"].iter().all(|token| keys.get(&token_hash(token)).is_some()), "{end:?}");
+            assert!(matches!(parse(&["a t", "", "b"]), Err(TokenFileError::Line { number: 3, .. })), "{end:?}");
+        }
+    }
+
+    #[test]
     fn a_file_may_have_no_token() {
         assert!(KeysByToken::parse(b"# a t\n").unwrap().is_empty());
     }

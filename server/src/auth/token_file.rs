@@ -50,7 +50,7 @@ pub enum LineError {
 /// Returns the trimmed lines of a token file, numbered from 1, without empty lines and comments.
 pub(super) fn token_lines(content: &[u8]) -> Result<impl Iterator<Item = (usize, &str)>, TokenFileError> {
     let text = std::str::from_utf8(content).map_err(|_| TokenFileError::NotUtf8)?;
-    let numbered = (1..).zip(text.lines().map(str::trim));
+    let numbered = (1..).zip(text.lines().flat_map(|line| line.split('\r')).map(str::trim));
     Ok(numbered.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')))
 }
 

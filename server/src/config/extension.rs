@@ -13,6 +13,8 @@ use std::time::Duration;
 pub struct ExtensionSettings {
     /// The settings, in the order of the help text. See [`crate::settings_table`].
     pub specs: &'static [SettingSpec],
+    /// Keys of the settings that the chooser applies by itself, and that don't start the rest of the extension.
+    pub passive_keys: &'static [&'static str],
     /// Checks the extension's values, each of which is valid on its own, against each other and against the settings
     /// of the index service. Returns all violated rules as the error.
     pub validate: fn(&RawSettings, &Settings) -> Result<Requirements, Vec<Problem>>,

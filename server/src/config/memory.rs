@@ -70,6 +70,13 @@ pub(crate) fn check(config: &Config) -> Result<(), TooLittleMemory> {
     check_tokenizers(node_bytes(), configured_bytes(config), dir.map(LocalModels::memory_needs).unwrap_or_default())
 }
 
+/// True if a running node can load one more tokenizer. `needs` has the memory of all, and the peak of that one.
+pub(crate) fn fits_tokenizers(config: &Config, needs: MemoryNeeds) -> bool {
+    let node_bytes = node_bytes();
+    let has_room_now = needed_limit(used_bytes().unwrap_or(0) + needs.peak_bytes) <= node_bytes;
+    has_room_now && check_tokenizers(node_bytes, configured_bytes(config), needs).is_ok()
+}
+
 /// The tokenizers are loaded before the index, so their peak shares the memory only with the program.
 fn check_tokenizers(node_bytes: u64, configured_bytes: u64, needs: MemoryNeeds) -> Result<(), TooLittleMemory> {
     let running_bytes = needed_limit(configured_bytes + BASE_BYTES + needs.resident_bytes);
@@ -140,11 +147,15 @@ pub fn node_bytes() -> u64 {
 /// False if the usage is unknown.
 pub fn is_exhausted() -> bool {
     static CACHED_LIMIT: LazyLock<u64> = LazyLock::new(node_bytes);
-    let Ok(pages) = Process::myself().and_then(|process| process.statm()) else { return false };
-    let used_bytes = pages.resident.saturating_sub(pages.shared) * procfs::page_size();
+    let Some(used_bytes) = used_bytes() else { return false };
     let is_near = |limit: u64| needed_limit(used_bytes) > limit;
     // The cached limit saves reading the cgroup files in the common case. It may have been raised since, so confirm.
     is_near(*CACHED_LIMIT) && is_near(node_bytes())
+}
+
+fn used_bytes() -> Option<u64> {
+    let pages = Process::myself().and_then(|process| process.statm()).ok()?;
+    Some(pages.resident.saturating_sub(pages.shared) * procfs::page_size())
 }
 
 /// Returns a finding if a port has recently closed a connection because [`is_exhausted`].

@@ -127,7 +127,7 @@ fn suggestion(similar_key: Option<&str>) -> String {
 
 /// An extension is enabled if a flag, a variable or the file gives any of its settings, even with the default value.
 fn is_enabled(extension: &ExtensionSettings, raw: &RawSettings) -> bool {
-    extension.specs.iter().any(|spec| !raw.is_default(spec.key))
+    extension.specs.iter().any(|spec| !raw.is_default(spec.key) && !extension.passive_keys.contains(&spec.key))
 }
 
 impl Config {

@@ -8,7 +8,8 @@ use std::path::Path;
 /// Checks the files that the node writes besides its data, and the directory of the tokenizers.
 pub(crate) fn check_paths(config: &Config) -> anyhow::Result<()> {
     let settings = &config.settings;
-    if let Some(extension) = &config.extension {
+    // The passive settings name files too, although they don't start the extension.
+    if let Some(Ok(extension)) = config.extension_settings.map(|table| (table.validate)(config.raw(), settings)) {
         for file in &extension.output_files {
             check_output_file(&file.path, &settings.data_dir).with_context(|| format!("--{}", file.flag))?;
         }

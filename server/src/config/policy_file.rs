@@ -10,6 +10,8 @@ use prefixd_proto::policy::{self, PolicyDocument, PolicyError};
 use prefixd_raft::{Node, SubmitError};
 use serde::{Deserialize, Deserializer, de};
 use serde_json::Value;
+use serde_saphyr::{MessageFormatter, UserMessageFormatter};
+use std::borrow::Cow;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
@@ -33,11 +35,24 @@ pub struct PolicyFileError {
 enum Cause {
     #[error(transparent)]
     Read(#[from] io::Error),
-    /// The parser's own message gives advice on its API.
-    #[error("{}", .0.render_with_formatter(&serde_saphyr::UserMessageFormatter))]
+    #[error("{}", .0.render_with_formatter(&YamlMessages))]
     Yaml(Box<serde_saphyr::Error>),
     #[error(transparent)]
     Policy(#[from] PolicyError),
+}
+
+/// The parser's default messages give advice on its API, and those for users still name Rust's types.
+struct YamlMessages;
+
+impl MessageFormatter for YamlMessages {
+    fn format_message<'a>(&self, error: &'a serde_saphyr::Error) -> Cow<'a, str> {
+        match error {
+            serde_saphyr::Error::InvalidScalar { ty, .. } if ty.starts_with(['i', 'u']) => {
+                "expected a whole number in the field's range, without quotes".into()
+            }
+            other => UserMessageFormatter.format_message(other),
+        }
+    }
 }
 
 impl PolicyFileError {
@@ -239,6 +254,14 @@ mod tests {
         ] {
             let error = parse(Path::new("p.yaml"), format!("version: 7\n{lines}").as_bytes()).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_number_in_quotes_is_an_error_with_its_cause_and_its_line() {
+        for (from, to, line) in [("version: 7", "version: \"7\"", 1), ("Entries: 100", "Entries: '100'", 9)] {
+            let error = parse(Path::new("p.yaml"), YAML.replace(from, to).as_bytes()).unwrap_err().to_string();
+            assert!(error.contains("without quotes") && error.contains(&format!("line {line}")), "{error}");
         }
     }
 

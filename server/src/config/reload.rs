@@ -201,7 +201,8 @@ mod tests {
         }
     }
 
-    static EXAMPLE: ExtensionSettings = ExtensionSettings { specs: EXAMPLE_SPECS, validate: validate_example };
+    static EXAMPLE: ExtensionSettings =
+        ExtensionSettings { specs: EXAMPLE_SPECS, passive_keys: &[], validate: validate_example };
 
     fn validate_example(raw: &RawSettings, _: &Settings) -> Result<Requirements, Vec<Problem>> {
         let Example { servers, favorite } = Example::parse(raw).unwrap();

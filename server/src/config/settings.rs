@@ -175,9 +175,9 @@ settings_table! {
         tenant_hot_min_hit_rate: f32 = RankConfig::default().tenant_hot_min_hit_rate, parse::real(0.0..=1.0);
         /// Maximum age of a replica's statistics for a TENANT_HOT hint; 0 to disable these hints.
         tenant_hot_max_age: Duration = "5m", parse::duration(ms(0)..=days(365));
-        /// Directory with tokenizers and chat templates, which are loaded at startup. Each model has a subdirectory
-        /// with the model's name, such as `Qwen/Qwen3-8B`. If unset, only engines tokenize prompts, and gRPC lookups by
-        /// prompt_text return NO_HINT.
+        /// Directory with tokenizers and chat templates, which are reloaded when they change. Each model has a
+        /// subdirectory with its name, such as `Qwen/Qwen3-8B`. If unset, only engines tokenize prompts, and gRPC
+        /// lookups by prompt_text return NO_HINT.
         tokenizer_models_dir: Option<PathBuf> = "", parse::optional(parse::path);
         /// Maximum tokenization time for a lookup without a deadline. The lookup then returns TIMEOUT.
         tokenization_timeout: Duration = "5s", parse::duration(ms(1)..=days(1));

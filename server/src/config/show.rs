@@ -9,10 +9,12 @@ use prefixd_net::duration::format_duration;
 
 impl Config {
     /// Returns the configuration as TOML that `--config` accepts. Unset settings are comments. The settings of an
-    /// extension appear only if it runs, because their presence starts it.
+    /// extension appear only if it runs or if they are set, because their presence starts it.
     pub fn to_toml(&self) -> String {
-        let running_extension = self.extension_settings.filter(|_| self.extension.is_some());
-        let specs = all_specs(running_extension);
+        let mut specs = all_specs(self.extension_settings);
+        if let Some(stopped) = self.extension_settings.filter(|_| self.extension.is_none()) {
+            specs.retain(|spec| !self.raw.is_default(spec.key) || stopped.specs.iter().all(|own| own.key != spec.key));
+        }
         let mut lines = vec!["# Configuration of prefixd serve".to_owned()];
         for group in specs.chunk_by(|left, right| left.group == right.group) {
             lines.push(format!("\n# {}", group[0].group));

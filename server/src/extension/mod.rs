@@ -7,14 +7,12 @@
 
 mod chooser;
 
+pub(crate) use chooser::read_activity;
 pub use chooser::{Choice, ChoiceLookup, Chooser};
 
 use crate::config::Config;
-use crate::metrics::traffic::LastHour;
-use crate::overview::{Overview, Window};
 use futures::future::BoxFuture;
 use prefixd_net::BoxError;
-use prefixd_proto::finding::Finding;
 use prefixd_proto::inferencecache::{LookupPdRouteRequest, LookupPdRouteResponse, LookupRouteRequest};
 use prefixd_raft::AdminExtension;
 use std::collections::BTreeSet;
@@ -30,21 +28,6 @@ pub struct Started {
 
 /// A running extension that has settings.
 pub trait Extension: AdminExtension {
-    /// Returns the current problems of the extension.
-    fn findings(&self) -> Vec<Finding>;
-
-    /// Returns the extension's traffic on this node, which overviews add to the lookups. Blocking.
-    fn last_hour(&self) -> LastHour;
-
-    /// Adds the extension's part to an overview, and encodes the whole as JSON. Blocking.
-    ///
-    /// # Errors
-    /// The document can't be encoded.
-    fn encode_overview(&self, overview: Overview, window: Window) -> serde_json::Result<Vec<u8>>;
-
-    /// Returns a script or an HTML file of the extension's part of the overview page. The page loads `page.js`.
-    fn page_file(&self, name: &str) -> Option<&'static str>;
-
     /// Answers LookupPDRoute in place of the index, which knows only the load that engines report.
     fn pd_route(&self, request: &LookupPdRouteRequest) -> LookupPdRouteResponse;
 
@@ -71,9 +54,6 @@ pub trait Extension: AdminExtension {
 
     /// Applies settings that [`Self::prepare_reload`] has accepted.
     fn apply_reload<'a>(&'a self, old: &'a Config, new: &'a Config) -> BoxFuture<'a, ()>;
-
-    /// Writes buffered output, after all servers have ended. Blocking.
-    fn flush(&self);
 }
 
 /// How the text of a lookup becomes a prompt.

@@ -1,7 +1,7 @@
 //! The state behind the HTTP ports. The ports open before the node has loaded its index, so their handlers receive a
 //! [`LoadedNode`] later, through a `OnceLock`.
 
-use crate::extension::Extension;
+use crate::extension::{Chooser, Extension};
 use crate::health::HealthSampler;
 use prefixd_raft::Node;
 use prefixd_tokenizer::Tokenizers;
@@ -18,6 +18,8 @@ pub struct LoadedNode {
     pub registry: Registry,
     /// The node's own tokenizers.
     pub tokenizers: Arc<Tokenizers>,
-    /// The extension of the node, if it has one.
+    /// The part of the extension that runs without settings, if the node has one.
+    pub chooser: Option<Arc<dyn Chooser>>,
+    /// The rest of the extension, if that runs.
     pub extension: Option<Arc<dyn Extension>>,
 }

@@ -3,18 +3,22 @@
 
 use crate::advice::hit_rates::HitRates;
 use crate::advice::summary::StatusSummary;
+use crate::extension::read_activity;
 use crate::finding_codes as codes;
 use crate::http::loaded::LoadedNode;
 use crate::metrics::Metrics;
 use crate::metrics::traffic::LastHour;
-use crate::overview::activity::{ClusterActivity, NodeActivity};
+use crate::overview::activity::ClusterActivity;
 use crate::overview::events::{EVENT_INTERVAL, EventRecorder, Observation};
+use crate::overview::tokenizers;
 use crate::overview::{MAX_ENGINES, NodeRow, Overview, SummaryText, Window};
 use bytes::Bytes;
 use prefixd_index::delta::CacheCounters;
 use prefixd_proto::admin::{ListMembersResponse, ListReplicasRequest, MemberStatus, Replica};
 use prefixd_proto::finding::{Code, Finding};
+use prefixd_raft::Node;
 use prefixd_raft::UNKNOWN_STALE_MS;
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -136,8 +140,8 @@ impl Overviews {
         let node = &loaded.node;
         let status = node.admin_status();
         let summary = StatusSummary::of(&status, members);
-        let extension_traffic = loaded.extension.as_ref().map(|extension| extension.last_hour());
-        activity.insert(status.node_id, NodeActivity::read(node, &self.metrics, extension_traffic));
+        let models = loaded.tokenizers.models();
+        activity.insert(status.node_id, read_activity(node, &self.metrics, &models, loaded.chooser.as_deref()));
         let (mut engines, engine_count) = node.replica_table(&ListReplicasRequest::default(), MAX_ENGINE_BYTES);
         engines.truncate(MAX_ENGINES);
         let traffic = activity.last_hour();
@@ -152,21 +156,21 @@ impl Overviews {
                 next_step: summary.next_step().unwrap_or_default(),
             },
             findings: summary.findings().to_vec(),
-            notices: crate::overview::unused_index_notice(&traffic).into_iter().collect(),
+            notices: notices(node, members, &activity, &traffic),
             nodes: members.members.iter().map(|member| node_row(member, members.leader, &activity)).collect(),
             engines,
             engine_count,
             has_lookups: activity.has_lookups(),
-            has_extension: loaded.extension.is_some(),
-            has_tokenizers: loaded.tokenizers.has_models(),
+            has_extension: loaded.chooser.is_some(),
+            can_tokenize: loaded.extension.is_some() || models.names().next().is_some(),
             events,
             index_summary: activity.index_summary().expect("the activity includes this node"),
             quotas: node.view().tenants().into_iter().filter(|row| row.quota.is_some()).take(MAX_QUOTAS).collect(),
             traffic,
             hit_rates,
         };
-        let json = match &loaded.extension {
-            Some(extension) => extension.encode_overview(overview, window),
+        let json = match &loaded.chooser {
+            Some(chooser) => chooser.encode_overview(overview, window),
             None => serde_json::to_vec(&overview),
         };
         Ok(EncodedOverview { summary, json: json?.into() })
@@ -188,6 +192,18 @@ impl Overviews {
         let rates = HitRates::of(sum(&traffic.asked), sum(&traffic.matched), counted, &reported);
         HitRates { is_incomplete: has_lost_tokens || lacks_sidecars || may_lack_sidecars, ..rates }
     }
+}
+
+/// Advice about the tokens of requests.
+fn notices(node: &Node, members: &ListMembersResponse, activity: &ClusterActivity, traffic: &LastHour) -> Vec<String> {
+    let mut models = BTreeSet::new();
+    node.view().for_each_registration(|engine| _ = models.insert(engine.registration.id.model.clone()));
+    let members = members.members.iter();
+    let nodes =
+        Vec::from_iter(members.filter_map(|member| Some((&*member.name, activity.tokenizers(member.node_id)?))));
+    let mut notices = Vec::from_iter(crate::overview::unused_index_notice(traffic));
+    notices.extend(tokenizers::notices(&models, &nodes, traffic.without_tokens > 0));
+    notices
 }
 
 fn node_row(member: &MemberStatus, leader: Option<u64>, activity: &ClusterActivity) -> NodeRow {

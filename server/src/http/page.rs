@@ -62,7 +62,7 @@ pub(super) fn overview_routes<S: Clone + Send + Sync + 'static>(loaded: Arc<Once
 
 /// Serves a file of the extension, which has only HTML files and scripts.
 fn extension_file(loaded: &OnceLock<LoadedNode>, name: &str) -> Response {
-    let extension = loaded.get().and_then(|loaded| loaded.extension.as_ref());
+    let extension = loaded.get().and_then(|loaded| loaded.chooser.as_ref());
     match extension.and_then(|extension| extension.page_file(name)) {
         Some(content) if name.ends_with(".html") => page_response(HTML, content),
         Some(content) => page_response(SCRIPT, content),

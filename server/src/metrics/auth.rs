@@ -23,13 +23,13 @@ pub enum InternalPath {
 }
 
 impl InternalPath {
-    fn metric_name_and_help(self) -> (&'static str, &'static str) {
+    fn metric_name_and_paths(self) -> (&'static str, &'static str) {
         match self {
-            Self::Snapshot => ("inferencecache_snapshot_auth", "Calls of /snapshot by result of the authorization"),
-            Self::Policy => ("inferencecache_policy_auth", "Calls of /policy by result of the authorization"),
-            Self::Probe => ("inferencecache_probe_auth", "Calls of /probe by result of the authorization"),
-            Self::Explain => ("prefixd_explain_auth", "Calls of /explain by result of the authorization"),
-            Self::Overview => ("prefixd_overview_auth", "Calls of /overview by result of the authorization"),
+            Self::Snapshot => ("inferencecache_snapshot_auth", "/snapshot"),
+            Self::Policy => ("inferencecache_policy_auth", "/policy"),
+            Self::Probe => ("inferencecache_probe_auth", "/probe"),
+            Self::Explain => ("prefixd_explain_auth", "/explain"),
+            Self::Overview => ("prefixd_overview_auth", "/overview and /requests"),
         }
     }
 }
@@ -61,10 +61,11 @@ impl AuthCounters {
 
     pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         for &path in InternalPath::VARIANTS {
-            let (name, help) = path.metric_name_and_help();
+            let (name, paths) = path.metric_name_and_paths();
+            let help = format!("Token checks for {paths}: ok, unauth, forbidden, or error if the token review failed");
             let PathCounters { ok, unauthenticated, forbidden, unavailable } = &self.0[path as usize];
             let results = [("ok", ok), ("unauth", unauthenticated), ("forbidden", forbidden), ("error", unavailable)];
-            counters_by(encoder, name, help, "result", results)?;
+            counters_by(encoder, name, &help, "result", results)?;
         }
         Ok(())
     }

@@ -111,37 +111,39 @@ impl ConnectionCounters {
         let open = self.grpc.get().map_or(0, ConnectionLimiter::open_count);
         gauge(encoder, "prefixd_grpc_connections", "Open connections on the gRPC port", open as f64)?;
         let rejected = self.grpc.get().map_or(0, ConnectionLimiter::closed_at_limit);
-        let help = "Connections rejected at --max-connections";
+        let help = "Connections rejected or replaced at --max-connections";
         counter(encoder, "prefixd_grpc_connections_turned_away", help, rejected)?;
 
         let ports = [("http", self.public_http.get()), ("internal", self.internal_http.get())];
         let http = || ports.into_iter().filter_map(|(port, limiter)| Some(([("port", port)], limiter?)));
         let open = http().map(|(port, limiter)| (port, limiter.open_count() as f64));
-        gauges(encoder, "prefixd_http_connections", "Open connections on an HTTP port", open)?;
-        let help = "Connections closed in favor of new ones at the connection limit of an HTTP port";
+        let help = "Open connections on --http-addr (http) or --internal-addr (internal)";
+        gauges(encoder, "prefixd_http_connections", help, open)?;
+        let help = "Connections closed, oldest first, to admit new connections at the limit of 512";
         let closed = http().map(|(port, limiter)| (port, limiter.closed_at_limit()));
         counters(encoder, "prefixd_http_connections_displaced", help, closed)
     }
 
     fn encode_calls(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let running = by_kind(&self.running).map(|(kind, calls)| ([("kind", kind)], calls.load(Relaxed) as f64));
-        gauges(encoder, "prefixd_grpc_calls", "Running calls on the gRPC port", running)?;
-        let help = "Calls rejected because too many were running";
+        gauges(encoder, "prefixd_grpc_calls", "Calls in flight on the gRPC port: lookup, stream or other", running)?;
+        let help = "Calls rejected at the limit of concurrent calls or streams";
         counters_by(encoder, "prefixd_grpc_calls_shed", help, "kind", by_kind(&self.shed))?;
-        let help = "Calls that exceeded the server's timeout";
+        let help = "Calls that exceeded the time limit of 30 s";
         counters_by(encoder, "prefixd_grpc_calls_late", help, "kind", by_kind(&self.timed_out))?;
-        let help = "Bytes of large messages that are being received or sent";
+        let help = "Total size of the messages above 16 KiB that are in transit";
         gauge(encoder, "prefixd_grpc_call_bytes", help, self.call_bytes.load(Relaxed) as f64)?;
-        let help = "Messages rejected at the memory limit of the gRPC port";
+        let help = "Messages rejected at --max-call-bytes";
         counter(encoder, "prefixd_grpc_call_bytes_rejected", help, self.call_bytes_rejected.load(Relaxed))
     }
 
     fn encode_streams(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let help = "Open streams of StreamCacheEvents and StreamMetrics";
+        let help = "Open StreamCacheEvents and StreamMetrics streams";
         gauge(encoder, "prefixd_event_streams", help, self.response_streams.load(Relaxed) as f64)?;
-        let help = "Times that a reader of StreamCacheEvents was too slow or came too late, and missed events";
+        let help = "Times that a StreamCacheEvents client missed events because it read too slowly or resumed too late";
         counter(encoder, "prefixd_event_streams_behind", help, self.events_missed.load(Relaxed))?;
         let ended = [("idle", &self.idle_ingest_streams), ("replaced", &self.replaced_ingest_streams)];
-        counters_by(encoder, "prefixd_grpc_streams_ended", "Ingest streams that the node ended", "reason", ended)
+        let help = "ReportCacheState streams closed by the node: idle or replaced";
+        counters_by(encoder, "prefixd_grpc_streams_ended", help, "reason", ended)
     }
 }

@@ -44,9 +44,10 @@ pub(super) fn encode_totals(
         let count = statuses.iter().filter(|other| **other == status).count();
         states.push(([("state", name)], count as f64));
     }
-    gauges(encoder, "prefixd_registered_engines", "Registered engines by state", states)?;
+    gauges(encoder, "prefixd_registered_engines", "Registered engines that are active, silent or leaving", states)?;
 
-    let help = "Prompt tokens that all registered engines have looked for in their caches, and found there";
+    let help = "Prompt tokens as counted by the registered engines, except decode engines: queried (all) or found \
+                (cache hits in any tier)";
     let kinds = [([("kind", "queried")], tokens.queried_tokens), ([("kind", "found")], tokens.found_tokens)];
     counters(encoder, "prefixd_registered_engine_prompt_tokens", help, kinds)
 }
@@ -83,16 +84,16 @@ pub(super) fn encode_loads(encoder: &mut DescriptorEncoder<'_>, loads: &EngineLo
         let samples = loads.iter().filter_map(|(labels, stats)| Some((labels.pairs(), value(stats)?)));
         gauges(encoder, name, help, samples)
     };
-    family("prefixd_replica_running_requests", "Requests that a registered engine works on", |stats| {
+    family("prefixd_replica_running_requests", "Running requests of a registered engine", |stats| {
         stats.load.running_requests.map(f64::from)
     })?;
-    family("prefixd_replica_waiting_requests", "Requests that wait in the queue of a registered engine", |stats| {
+    family("prefixd_replica_waiting_requests", "Queued requests of a registered engine", |stats| {
         stats.load.waiting_requests.map(f64::from)
     })?;
-    family("prefixd_replica_kv_usage_ratio", "Used part of the KV cache of a registered engine", |stats| {
+    family("prefixd_replica_kv_usage_ratio", "Fraction of a registered engine's KV cache in use", |stats| {
         stats.load.kv_usage.map(f64::from)
     })?;
-    family("prefixd_replica_hit_rate_ratio", "Hit rate of the prefix cache of a registered engine", |stats| {
+    family("prefixd_replica_hit_rate_ratio", "Prefix cache hit rate of a registered engine", |stats| {
         Some(f64::from(stats.hit_rate))
     })
 }
@@ -116,7 +117,8 @@ pub(super) fn read_unplaced(view: &View, now_us: u64) -> UnplacedShares {
 
 /// Encodes the shares of unplaced blocks.
 pub(super) fn encode_unplaced(encoder: &mut DescriptorEncoder<'_>, shares: &UnplacedShares) -> fmt::Result {
-    let help = "Share of the recently stored blocks of a registered engine that follow unknown blocks";
+    let help = "Share of a registered engine's blocks of the last minute that follow an unknown prefix, and so are \
+                missing from the index";
     let samples = shares.iter().map(|(labels, share)| (labels.pairs(), *share));
     gauges(encoder, "prefixd_replica_unplaced_blocks_ratio", help, samples)
 }

@@ -12,5 +12,5 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, findings: &[Finding]) 
         let labels = [("code", &*finding.code.name), ("severity", finding.severity.as_str())];
         *counts.entry(labels).or_insert(0.0) += 1.0;
     }
-    gauges(encoder, "prefixd_findings", "Current findings in the status of this node", counts)
+    gauges(encoder, "prefixd_findings", "Current findings of this node", counts)
 }

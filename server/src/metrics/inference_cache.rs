@@ -15,16 +15,16 @@ pub(super) fn encode(
     writes: &WriteMetrics,
     is_known_tenant: &dyn Fn(&str) -> bool,
 ) -> fmt::Result {
-    gauge(encoder, "inferencecache_server_up", "1 while the server is running", 1.0)?;
+    gauge(encoder, "inferencecache_server_up", "1 while the process serves requests", 1.0)?;
 
     let prefixes = prefixes_by_model.iter().map(|row| ([("model", &*row.model)], row.prefixes as f64));
     // The API fixes this name, although the value counts prefixes.
-    gauges(encoder, "inferencecache_index_entries", "Distinct prefixes by model", prefixes)?;
+    gauges(encoder, "inferencecache_index_entries", "Distinct prefixes, excluding the reserved tenant", prefixes)?;
 
     let evictions = &writes.evictions;
     let tenants = by_tenant(&evictions.over_quota, is_known_tenant);
     let samples = tenants.iter().map(|&(tenant, count)| ([("tenant_id", tenant), ("reason", "over_entries")], count));
-    let help = "Prefixes evicted because their tenant was over its quota";
+    let help = "Prefixes evicted because the tenant exceeded its quota (over_entries)";
     counters(encoder, "inferencecache_tenant_evictions", help, samples)?;
 
     let samples = [
@@ -33,7 +33,7 @@ pub(super) fn encode(
         ([("algorithm", "lfu"), ("reason", "cap")], evictions.lfu_cap),
         ([("algorithm", "lfu"), ("reason", "ttl")], evictions.lfu_ttl),
     ];
-    let help = "Entries evicted because the index was full or they were too old";
+    let help = "Entries evicted by lru or lfu, because the index was full (cap) or they expired (ttl)";
     counters(encoder, "inferencecache_index_evictions", help, samples)
 }
 

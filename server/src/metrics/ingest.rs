@@ -69,13 +69,14 @@ impl IngestCounters {
 
     pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let updates = self.updates.load(Relaxed);
-        counter(encoder, "prefixd_ingest_updates", "Updates received, including heartbeats", updates)?;
+        let help = "Updates received by this node, including the heartbeats of sidecars";
+        counter(encoder, "prefixd_ingest_updates", help, updates)?;
         let events = self.events.load(Relaxed);
-        counter(encoder, "prefixd_ingest_events", "Events received by PublishEvent", events)?;
+        counter(encoder, "prefixd_ingest_events", "Events that this node has received through PublishEvent", events)?;
         let drops = DropReason::ALL.map(|reason| (reason.as_str(), &self.drops[reason as usize]));
-        let help = "Invalid updates, entries and events that were dropped, by reason";
+        let help = "Invalid updates, events and entries that were dropped";
         counters_by(encoder, "prefixd_ingest_drops", help, "reason", drops)?;
-        let help = "Updates whose block size or hash length contradicts the registered engines of the model";
+        let help = "Updates whose block size or hash length conflicts with the model's registered engines";
         counter(encoder, "prefixd_ingest_contradictions", help, self.contradictions.load(Relaxed))?;
         let open = *self.open_streams.borrow() as f64;
         gauge(encoder, "prefixd_ingest_streams", "Open ReportCacheState streams", open)

@@ -8,10 +8,8 @@ use crate::lookup_samples::Prediction;
 use crate::metrics::family::{self, Buckets, counters_by, histograms};
 use crate::metrics::traffic::{LATENCY_BOUNDS, TrafficTotals};
 use crate::metrics::{MAX_LABEL_BYTES, MAX_LABEL_VALUES, OTHER};
-use parking_lot::Mutex;
 use prefixd_index::{Gate, Reason, ReplicaDepth};
 use prometheus_client::encoding::DescriptorEncoder;
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -51,13 +49,11 @@ pub struct LookupCounters {
     other: ModelCounters,
     prompt_tokens: AtomicU64,
     matched_tokens: AtomicU64,
-    omitted_prompt_tokens: AtomicU64,
-    omitted_matched_tokens: AtomicU64,
+    chosen_prompt_tokens: AtomicU64,
+    chosen_matched_tokens: AtomicU64,
     /// Calls of Choose, of which only the latency is recorded here.
     choices: ModelCounters,
     choices_without_tokens: AtomicU64,
-    /// Calls of Choose by the reason why they got no hint; `None` for those that got one.
-    choices_by_reason: Mutex<BTreeMap<Option<&'static str>, u64>>,
 }
 
 /// Counters of one model. [`Reason::ALL`] and [`Gate::ALL`] are in the order of their discriminants.
@@ -133,38 +129,27 @@ impl LookupCounters {
         self.choices_without_tokens.fetch_add(lacks_tokens.into(), Relaxed);
     }
 
-    /// Counts a call of Choose among the lookups of the overview.
-    pub(crate) fn record_choice_reason(&self, without_hint: Option<&'static str>) {
-        *self.choices_by_reason.lock().entry(without_hint).or_default() += 1;
-    }
-
     /// Records the tokens of a prompt, and those that are predicted to be cached.
     pub(crate) fn record_tokens(&self, prediction: Prediction) {
         self.prompt_tokens.fetch_add(prediction.asked, Relaxed);
         self.matched_tokens.fetch_add(prediction.predicted, Relaxed);
     }
 
-    /// Keeps recorded tokens out of the overview's traffic, to which an extension adds them.
-    pub(crate) fn omit_from_traffic(&self, prediction: Prediction) {
-        self.omitted_prompt_tokens.fetch_add(prediction.asked, Relaxed);
-        self.omitted_matched_tokens.fetch_add(prediction.predicted, Relaxed);
+    /// The same for a call of Choose, which the extension adds to the overview's traffic.
+    pub(crate) fn record_choice_tokens(&self, prediction: Prediction) {
+        self.chosen_prompt_tokens.fetch_add(prediction.asked, Relaxed);
+        self.chosen_matched_tokens.fetch_add(prediction.predicted, Relaxed);
     }
 
     /// Totals of all models.
     pub(super) fn traffic(&self) -> TrafficTotals {
         let pinned = self.models.pin();
         let mut totals = TrafficTotals {
-            asked_tokens: self.prompt_tokens.load(Relaxed).saturating_sub(self.omitted_prompt_tokens.load(Relaxed)),
-            matched_tokens: self.matched_tokens.load(Relaxed).saturating_sub(self.omitted_matched_tokens.load(Relaxed)),
+            asked_tokens: self.prompt_tokens.load(Relaxed),
+            matched_tokens: self.matched_tokens.load(Relaxed),
             without_tokens: self.choices_without_tokens.load(Relaxed),
             ..TrafficTotals::default()
         };
-        for (without_hint, calls) in self.choices_by_reason.lock().iter() {
-            totals.lookups += calls;
-            if let Some(reason) = without_hint {
-                totals.without_hint.insert(reason, *calls);
-            }
-        }
         for model in pinned.values().map(|model| &**model).chain([&self.other, &self.choices]) {
             for (reason, Calls { without_scores, with_scores }) in Reason::ALL.into_iter().zip(&model.calls_by_reason) {
                 let calls = without_scores.load(Relaxed) + with_scores.load(Relaxed);
@@ -203,21 +188,26 @@ impl LookupCounters {
 
     /// Encodes the counters that have no `model` label.
     fn encode_totals(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let tokens = [("asked", &self.prompt_tokens), ("matched", &self.matched_tokens)];
-        let help = "Prompt tokens of lookups and choices: all, and those that are predicted to be cached";
-        counters_by(encoder, "prefixd_lookup_prompt_tokens", help, "kind", tokens)?;
+        let asked = self.prompt_tokens.load(Relaxed) + self.chosen_prompt_tokens.load(Relaxed);
+        let matched = self.matched_tokens.load(Relaxed) + self.chosen_matched_tokens.load(Relaxed);
+        let tokens = [([("kind", "asked")], asked), ([("kind", "matched")], matched)];
+        let help = "Prompt tokens of LookupRoute and Choose: asked (all) or matched (predicted to be cached). A \
+                    lookup predicts its longest match, even if a threshold refuses it";
+        family::counters(encoder, "prefixd_lookup_prompt_tokens", help, tokens)?;
 
-        let help = "Duration of the Choose handler, without repeated calls";
+        let help = "Duration of the Choose handler. Calls that repeat a request id are left out";
         histograms(encoder, "prefixd_choose_latency_seconds", help, [([], self.choices.buckets())])?;
         let help = "Choose calls that couldn't use the index, because their prompt wasn't tokenized";
         let without_tokens = [([], self.choices_without_tokens.load(Relaxed))];
         family::counters(encoder, "prefixd_choose_without_tokens", help, without_tokens)?;
 
         let samples = [("complete", &self.complete_samples), ("gap", &self.samples_with_gap)];
-        let help = "Sampled lookups of which a replica holds a block, by whether a missing block has ended a match";
+        let help = "Sampled lookups of which a replica holds a block, at most 20 a second: gap if a replica holds a \
+                    block beyond its match, and else complete";
         counters_by(encoder, "prefixd_lookup_samples", help, "result", samples)?;
 
-        let help = "Lookups that were kept for finding ancestors, and forgotten early for lack of memory";
+        let help = "Lookups that were kept to recover a warm engine's prefixes, and forgotten before the end of their \
+                    minute for lack of room";
         family::counters(encoder, "prefixd_recent_lookups_dropped", help, [([], self.dropped_recent.load(Relaxed))])
     }
 }
@@ -240,11 +230,11 @@ fn encode_calls(encoder: &mut DescriptorEncoder<'_>, models: &[(&str, &ModelCoun
             refusals.extend(nonzero([model, ("gate", gate.as_str())], counter));
         }
     }
-    let help = "LookupRoute calls by model, reason_code and whether scores were returned";
+    let help = "All LookupRoute calls, including rejected calls. hint_used is true if the response contained scores";
     family::counters(encoder, "inferencecache_lookup_route_calls", help, calls)?;
-    let help = "LookupRoute calls without a PREFIX_MATCH, by model and the gate that refused it";
+    let help = "LookupRoute calls without a PREFIX_MATCH, by the first gate that failed";
     family::counters(encoder, "prefixd_lookup_refusals", help, refusals)?;
-    let help = "LookupRoute calls that named a replica which has the beginning of the prompt";
+    let help = "LookupRoute calls that returned a replica with a cached prefix";
     family::counters(encoder, "prefixd_lookup_prefix_hints", help, hints)
 }
 

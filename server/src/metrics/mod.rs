@@ -1,6 +1,6 @@
 //! Metrics of a node and the /metrics page. The servers update atomic counters and never wait; everything else is read
-//! from the node for each scrape. The number of label values that clients can create is limited. docs/metrics.md lists
-//! every metric; a test compares it with the code.
+//! from the node for each scrape. The number of label values that clients can create is limited. The help texts are
+//! also the descriptions in docs/metrics.md: after a change, run `just generate-references`.
 
 pub mod auth;
 pub mod connections;
@@ -19,6 +19,7 @@ pub(crate) mod results;
 pub mod samples;
 pub(crate) mod settings;
 pub mod texts;
+pub(crate) mod tokenizers;
 pub mod traffic;
 
 use crate::config::credentials::Credentials;
@@ -182,14 +183,15 @@ impl Collector for NodeCollector {
 
 fn encode_live_peers(encoder: &mut DescriptorEncoder<'_>, links: &Links) -> fmt::Result {
     let live_peers = links.connected().len() as f64;
-    let help = "Other nodes whose live state this node receives";
+    let help = "Peers from which this node receives live state";
     family::gauge(encoder, "prefixd_live_peers", help, live_peers)
 }
 
 fn encode_exported_spans(encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     let counts = traces::export::span_counts();
     let spans = [([("result", "ok")], counts.exported), ([("result", "error")], counts.failed)];
-    family::counters(encoder, "prefixd_exported_spans", "Spans sent to the OTLP collector", spans)
+    let help = "Spans sent to the OTLP collector, by result: ok or error";
+    family::counters(encoder, "prefixd_exported_spans", help, spans)
 }
 
 /// Registry that the /metrics page is encoded from.

@@ -25,7 +25,7 @@ impl PolicyCounters {
 
     pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let results = [("good", &self.valid), ("bad", &self.invalid)];
-        let help = "New contents of the policy file by result";
+        let help = "Versions of --policy-file that this node has read: good or bad";
         counters_by(encoder, "prefixd_policy_file_contents", help, "result", results)
     }
 }

@@ -42,17 +42,18 @@ pub fn read() -> ProcResult<ProcessResources> {
 
 /// Encodes the metrics. `process` is `None` if [`read`] failed, which omits the `process_*` metrics.
 pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, process: Option<ProcessResources>) -> fmt::Result {
-    counter(encoder, "prefixd_log_dropped_lines", "Log lines that could not be written", STDERR.dropped_lines())?;
+    let help = "Log lines dropped because standard error was blocked or failed";
+    counter(encoder, "prefixd_log_dropped_lines", help, STDERR.dropped_lines())?;
     let Some(process) = process else { return Ok(()) };
     let help = "User and system CPU time of the process";
     let mut cpu = encoder.encode_descriptor("process_cpu_seconds", help, None, MetricType::Counter)?;
     cpu.encode_counter::<NoLabelSet, _, f64>(&process.cpu_s, None)?;
     for (name, help, value) in [
-        ("process_start_time_seconds", "Start of the process since the Unix epoch", process.start_s),
+        ("process_start_time_seconds", "Start of the process, as Unix time", process.start_s),
         ("process_resident_memory_bytes", "Resident memory of the process", process.resident_bytes as f64),
         ("process_virtual_memory_bytes", "Virtual memory of the process", process.virtual_bytes as f64),
-        ("process_open_fds", "Open files of the process", process.open_files as f64),
-        ("process_max_fds", "Most files that the process can open", process.max_open_files),
+        ("process_open_fds", "Open file descriptors", process.open_files as f64),
+        ("process_max_fds", "Maximum number of open file descriptors", process.max_open_files),
     ] {
         gauge(encoder, name, help, value)?;
     }

@@ -168,7 +168,9 @@ impl ResultCounters {
                 series.push(([("kind", kind_label(kind)), ("code", result.as_str())], count));
             }
         }
-        counters(encoder, "prefixd_grpc_results", "Results of the calls on the gRPC port", series)
+        let help = "Results of the calls of the kind lookup, report, heartbeat or other: the status code, or TIMEOUT \
+                    for a lookup with that reason. Each batch of an open stream of reports counts too";
+        counters(encoder, "prefixd_grpc_results", help, series)
     }
 }
 

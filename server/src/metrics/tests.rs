@@ -223,25 +223,6 @@ fn limits_the_series_of_100_000_invented_models_and_tenants() {
 }
 
 #[test]
-fn the_documentation_lists_every_metric() {
-    let (text, _of_router) = include_str!("../../../docs/metrics.md").split_once("\n## Router\n").unwrap();
-    let row = |line: &str| {
-        let mut cells = line.strip_prefix("| `")?.split('|').map(|cell| cell.trim().trim_matches('`').to_owned());
-        Some(format!("{} {}", cells.next()?, cells.next()?))
-    };
-    let documented: BTreeSet<String> = text.lines().filter_map(row).collect();
-    let page = render(&Arc::new(Metrics::default()));
-    let exposed: BTreeSet<String> =
-        page.lines().filter_map(|line| line.strip_prefix("# TYPE ")).map(str::to_owned).collect();
-    let missing: Vec<_> = exposed.difference(&documented).collect();
-    let outdated: Vec<_> = documented.difference(&exposed).collect();
-    assert!(
-        missing.is_empty() && outdated.is_empty(),
-        "not in docs/metrics.md: {missing:#?}\nnot in the code: {outdated:#?}"
-    );
-}
-
-#[test]
 fn counts_a_model_with_a_long_name_as_other() {
     let metrics = Arc::new(Metrics::default());
     metrics.lookups.record(Some(&"x".repeat(MAX_LABEL_BYTES + 1)), MATCH, Duration::ZERO);

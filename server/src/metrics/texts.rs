@@ -69,11 +69,11 @@ impl TextCounters {
 
     pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let labels = TokenizeResult::VARIANTS.iter().map(Into::into);
-        let help = "Prompt texts of lookups by result of the tokenization";
+        let help = "Tokenizations for lookups by text: ok, unknown_model, too_long, too_many, late or failed";
         counters_by(encoder, "prefixd_tokenizations", help, "result", labels.zip(&self.tokenizations))?;
 
         let labels = RenderResult::VARIANTS.iter().copied().map(RenderResult::as_str);
-        let help = "RenderTemplate calls by reason_code";
+        let help = "RenderTemplate calls";
         counters_by(encoder, "prefixd_render_template_calls", help, "reason_code", labels.zip(&self.renderings))
     }
 }

@@ -26,6 +26,8 @@ pub struct TrafficTotals {
     pub asked_tokens: u64,
     /// The part of `asked_tokens` that a recommended engine was expected to have cached.
     pub matched_tokens: u64,
+    /// The part of `asked_tokens` whose prediction is an estimate.
+    pub estimated_tokens: u64,
     /// Prompt tokens that the engines have looked up in their caches.
     pub engine_queried_tokens: u64,
     /// The part of `engine_queried_tokens` that the engines found cached.
@@ -67,6 +69,8 @@ pub struct LastHour {
     pub asked: Vec<u64>,
     /// The part of `asked` that a recommended engine was expected to have cached.
     pub matched: Vec<u64>,
+    /// Prompt tokens in the whole hour whose prediction is an estimate.
+    pub estimated: u64,
     /// Prompt tokens that the engines have looked up in their caches in the whole hour.
     pub engines_queried: u64,
     /// The part of `engines_queried` that the engines found cached.
@@ -173,6 +177,7 @@ fn last_hour(samples: &VecDeque<Sample>, now: &Sample) -> LastHour {
         interval_s: INTERVAL.as_secs(),
         asked: vec![0; missing],
         matched: vec![0; missing],
+        estimated: now.totals.estimated_tokens.saturating_sub(first.estimated_tokens),
         engines_queried: now.totals.engine_queried_tokens.saturating_sub(first.engine_queried_tokens),
         engines_found: now.totals.engine_found_tokens.saturating_sub(first.engine_found_tokens),
         lookups: now.totals.lookups.saturating_sub(first.lookups),
@@ -255,6 +260,7 @@ impl LastHour {
             self.engines_queried = other.engines_queried;
             self.engines_found = other.engines_found;
         }
+        self.estimated = self.estimated.saturating_add(other.estimated);
         self.lookups = self.lookups.saturating_add(other.lookups);
         self.without_tokens = self.without_tokens.saturating_add(other.without_tokens);
         add_reasons(&mut self.without_hint, &other.without_hint);
@@ -291,7 +297,7 @@ fn add_reasons(own: &mut Vec<ReasonCount>, other: &[ReasonCount]) {
 }
 
 impl Metrics {
-    /// True if a gateway has called LookupRoute or Choose.
+    /// True if a gateway has called LookupRoute.
     pub fn has_lookups(&self) -> bool {
         self.lookups.traffic().lookups > 0
     }

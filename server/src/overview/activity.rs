@@ -3,10 +3,12 @@
 
 use crate::metrics::Metrics;
 use crate::metrics::traffic::{LastHour, LastMinute};
+use crate::overview::tokenizers::NodeTokenizers;
 use crate::overview::{IndexSummary, NodeUsage, Rates};
 use futures::future::join_all;
 use prefixd_net::error_chain;
 use prefixd_raft::Node;
+use prefixd_tokenizer::LocalModels;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,17 +30,14 @@ pub(crate) struct NodeActivity {
     has_lookups: bool,
     last_minute: LastMinute,
     last_hour: LastHour,
+    tokenizers: Option<NodeTokenizers>,
 }
 
 impl NodeActivity {
-    /// Reads the activity of this node, and adds the traffic of its extension. Blocking.
-    pub(crate) fn read(node: &Node, metrics: &Metrics, extension_traffic: Option<LastHour>) -> Self {
+    /// Reads the activity of this node. Blocking.
+    pub(crate) fn read(node: &Node, metrics: &Metrics, models: &LocalModels) -> Self {
         let status = node.status();
         let index = node.view().status();
-        let mut last_hour = metrics.last_hour();
-        if let Some(traffic) = extension_traffic {
-            last_hour.add(&traffic);
-        }
         Self {
             applied_index: status.applied_index,
             entries: index.totals.entries,
@@ -48,8 +47,15 @@ impl NodeActivity {
             disk_free_bytes: status.disk_free_bytes,
             has_lookups: metrics.has_lookups(),
             last_minute: metrics.last_minute(),
-            last_hour,
+            last_hour: metrics.last_hour(),
+            tokenizers: Some(NodeTokenizers::of(models)),
         }
+    }
+
+    /// Adds the traffic of the node's extension.
+    pub(crate) fn add_traffic(&mut self, last_hour: &LastHour, has_gateways: bool) {
+        self.last_hour.add(last_hour);
+        self.has_lookups |= has_gateways;
     }
 
     fn entry_limit(&self) -> Option<u64> {
@@ -74,7 +80,7 @@ impl ClusterActivity {
         self.0.insert(node_id, activity);
     }
 
-    /// Returns true if a gateway has called LookupRoute on any node.
+    /// Returns true if a gateway has called any node.
     pub(crate) fn has_lookups(&self) -> bool {
         self.0.values().any(|node| node.has_lookups)
     }
@@ -101,6 +107,11 @@ impl ClusterActivity {
             bytes: most_current.index_bytes,
             rates: rates(&total),
         })
+    }
+
+    /// Returns the tokenizers of a node; `None` if the node hasn't named them.
+    pub(crate) fn tokenizers(&self, node_id: u64) -> Option<&NodeTokenizers> {
+        self.0.get(&node_id)?.tokenizers.as_ref()
     }
 
     /// Returns the usage of a node; `None` if the node hasn't answered.
@@ -168,6 +179,7 @@ mod tests {
             interval_s: 30,
             asked: vec![900],
             matched: vec![800],
+            estimated: 0,
             without_tokens: 0,
             engines_queried: 700,
             engines_found: 600,
@@ -187,6 +199,7 @@ mod tests {
             has_lookups: true,
             last_minute: LastMinute { lookups_per_s: 1.5, reports_per_s: 2.5, latency: vec![1.0, 0.5] },
             last_hour,
+            tokenizers: None,
         };
         let current = serde_json::to_string(&activity).unwrap();
         for example in examples("activity.json", current.as_bytes()) {

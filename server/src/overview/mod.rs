@@ -6,6 +6,7 @@
 
 pub(crate) mod activity;
 pub mod events;
+pub(crate) mod tokenizers;
 
 use crate::advice::hit_rates::HitRates;
 use crate::metrics::traffic::LastHour;
@@ -61,9 +62,9 @@ pub struct Overview {
     pub has_lookups: bool,
     /// True if the node has an extension, whose part of the page the browser then loads.
     pub has_extension: bool,
-    /// True if the node has the tokenizer of any model.
+    /// True if the node has the tokenizer of any model, or can ask engines for tokens.
     #[serde(default)]
-    pub has_tokenizers: bool,
+    pub can_tokenize: bool,
     /// Recent changes of nodes and engines, the newest first.
     pub events: Vec<Event>,
 }

@@ -1,4 +1,4 @@
-//! Applies the settings file to the running node, when the file changes and on SIGHUP.
+//! Applies the settings file and the tokenizers to the running node, when they change and on SIGHUP.
 //!
 //! Everything that can fail comes before the first change, so a file is applied as a whole or not at all.
 //! [`crate::config::reload`] decides which settings may change.
@@ -11,11 +11,12 @@ use crate::extension::Extension;
 use crate::metrics::Metrics;
 use crate::metrics::settings::SettingsStatus;
 use crate::startup::host::IndexService;
-use crate::startup::telemetry;
+use crate::startup::{local_models, telemetry};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use prefixd_net::{FlagFile, error_chain};
 use prefixd_raft::Node;
+use prefixd_tokenizer::Tokenizers;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,6 +84,9 @@ impl Reloader {
             status: Arc::clone(&metrics.settings),
         };
         tokio::spawn(stopping.clone().run_until_cancelled_owned(reloader.run(hangups)));
+        let tokenizers =
+            reload_tokenizers(Arc::clone(&index.tokenizers), Arc::clone(&current), signal(SignalKind::hangup())?);
+        tokio::spawn(stopping.clone().run_until_cancelled_owned(tokenizers));
         Ok(current)
     }
 
@@ -211,6 +215,15 @@ impl Reloader {
             extension.apply_reload(&old, new).await;
         }
         Ok(change)
+    }
+}
+
+/// Has a task of its own, because a tokenizer takes seconds to load.
+async fn reload_tokenizers(tokenizers: Arc<Tokenizers>, config: Arc<ArcSwap<Config>>, mut hangups: Signal) {
+    loop {
+        let interval = config.load().settings.reload_interval;
+        _ = tokio::time::timeout(interval, hangups.recv()).await;
+        local_models::reload(Arc::clone(&tokenizers), config.load_full()).await;
     }
 }
 

@@ -150,20 +150,18 @@ impl RunningNode {
         };
 
         // The remaining parts refer to the extension, so they start after it.
-        let links = &startup.metrics.links;
         let shared_state = chooser.clone().map(Chooser::shared_state);
-        let live = LiveState::register(Arc::clone(&index.reporting.index_live), shared_state, Arc::clone(links));
-        startup.spawn_until_closed(Arc::clone(&live).run(Arc::clone(links), caught_up, restored));
+        let live = startup.share_live_state(&index, shared_state, caught_up, restored)?;
         tokio::spawn(Arc::clone(&index.health).run(index.node.clone()));
         if let Some(chooser) = &chooser {
             index.reporting.ancestors.set_chooser(Arc::downgrade(chooser));
         }
-        startup.complete_admin_service(&index, kubernetes_failures, extension.as_ref(), chooser.as_ref());
+        startup.complete_admin_service(&index, kubernetes_failures, chooser.as_ref());
         let stopping = &startup.lifecycle.stopping;
         let current_config = Reloader::start(config, &index, extension.clone(), &startup.metrics, stopping)?;
 
         // From here on, the HTTP servers answer all their paths.
-        loaded.get_or_init(|| startup.loaded_node(&index, chooser.as_deref(), extension.clone()));
+        loaded.get_or_init(|| startup.loaded_node(&index, chooser.clone(), extension.clone()));
         startup.serve_grpc(listeners.grpc, &listeners.bound, &index, chooser.clone(), extension.clone())?;
         Ok(Self {
             node: index.node,
@@ -308,9 +306,9 @@ impl RunningNode {
             tracing::info!("closing connections that are still open");
             self.tasks.servers.abort_all();
         }
-        if let Some(extension) = self.extension.clone() {
+        if let Some(chooser) = self.chooser.clone() {
             // The task fails only if it panics, which the panic hook logs.
-            _ = tokio::task::spawn_blocking(move || extension.flush()).await;
+            _ = tokio::task::spawn_blocking(move || chooser.flush()).await;
         }
     }
 }

@@ -5,16 +5,16 @@ use crate::advice::engines;
 use crate::advice::traffic::Traffic;
 use crate::config::credentials::Credentials;
 use crate::config::{Config, memory};
-use crate::extension::{Chooser, Extension};
+use crate::extension::{Chooser, Extension, read_activity};
 use crate::grpc::ancestors::AncestorSearch;
 use crate::grpc::engine_reports::EngineReporting;
 use crate::health::HealthSampler;
 use crate::http::loaded::LoadedNode;
 use crate::http::overview::Overviews;
-use crate::live::IndexLiveState;
+use crate::live::{IndexLiveState, LiveState};
 use crate::lookup_samples::Observations;
+use crate::metrics::tokenizers::TokenizerFiles;
 use crate::metrics::{self, Metrics};
-use crate::overview::activity::NodeActivity;
 use crate::recent_lookups::RecentLookups;
 use crate::startup::host::{IndexService, Lifecycle, Tasks};
 use crate::startup::listeners::BoundAddrs;
@@ -25,15 +25,17 @@ use futures::FutureExt;
 use prefixd_net::certificates::PortCertificates;
 use prefixd_net::failures::Failures;
 use prefixd_net::http_server;
+use prefixd_net::links::SharedState;
 use prefixd_net::port_runtime::PortRuntime;
 use prefixd_proto::policy::PolicySource;
 use prefixd_raft::{AdminExtension, Node, NodeConfig};
-use prefixd_tokenizer::Tokenizers;
+use prefixd_tokenizer::{LocalModels, Tokenizers};
 use prometheus_client::registry::Registry;
 use std::io;
 use std::net::TcpListener;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 /// A node that is starting.
 pub(super) struct Startup<'a> {
@@ -59,6 +61,24 @@ impl<'a> Startup<'a> {
     pub(super) fn spawn_until_closed(&self, task: impl Future<Output = ()> + Send + 'static) {
         // Boxed, so that Tokio's task code is compiled once for all callers.
         tokio::spawn(self.lifecycle.closing.clone().run_until_cancelled_owned(task.boxed()));
+    }
+
+    /// Exchanges the live state with the peers. Their updates and choices have a thread of their own, so that they
+    /// don't delay Raft. The tokens are those of [`crate::live::Restore`].
+    pub(super) fn share_live_state(
+        &mut self,
+        index: &IndexService,
+        extension: Option<Arc<dyn SharedState>>,
+        caught_up: CancellationToken,
+        restored: CancellationToken,
+    ) -> io::Result<Arc<LiveState>> {
+        let runtime = PortRuntime::start("live")?;
+        let (index_live, links) = (Arc::clone(&index.reporting.index_live), &self.metrics.links);
+        let live = LiveState::register(index_live, extension, Arc::clone(links), runtime.handle().clone());
+        let run = Arc::clone(&live).run(Arc::clone(links), caught_up, restored);
+        runtime.handle().spawn(self.lifecycle.closing.clone().run_until_cancelled_owned(run));
+        self.tasks.threads.push(runtime);
+        Ok(live)
     }
 
     /// Starts the public and the internal HTTP server. They answer only /healthz until the returned cell is set.
@@ -167,16 +187,14 @@ impl<'a> Startup<'a> {
         &self,
         index: &IndexService,
         kubernetes_failures: Failures,
-        extension: Option<&Arc<dyn Extension>>,
         chooser: Option<&Arc<dyn Chooser>>,
     ) {
         let node = &index.node;
         // The extension holds the node, so the node must not hold the extension.
-        let extension = extension.map(Arc::downgrade);
         let chooser = chooser.map(Arc::downgrade);
         node.set_admin_extension(chooser.clone().map(|chooser| chooser as Weak<dyn AdminExtension>));
-        self.set_activity_handler(node, extension.clone());
-        self.set_finding_source(index, kubernetes_failures, extension, chooser);
+        self.set_activity_handler(index, chooser.clone());
+        self.set_finding_source(index, kubernetes_failures, chooser);
     }
 
     /// Adds the findings (problems for an operator to fix) of all other parts to the status of the Raft node.
@@ -184,7 +202,6 @@ impl<'a> Startup<'a> {
         &self,
         index: &IndexService,
         kubernetes_failures: Failures,
-        extension: Option<Weak<dyn Extension>>,
         chooser: Option<Weak<dyn Chooser>>,
     ) {
         let settings = Arc::clone(&self.metrics.settings);
@@ -197,10 +214,8 @@ impl<'a> Startup<'a> {
             findings.extend(kubernetes::watch::findings(&kubernetes_failures));
             findings.extend(memory::shortage_finding());
             findings.extend(traces::export::lost_spans_finding());
-            if let Some(extension) = extension.as_ref().and_then(Weak::upgrade) {
-                findings.extend(extension.findings());
-            }
             if let Some(chooser) = chooser.as_ref().and_then(Weak::upgrade) {
+                findings.extend(chooser.findings());
                 findings.extend(engines::without_sidecars(&chooser.replicas_without_sidecars()));
             }
             if let Some(reporting) = reporting.upgrade() {
@@ -213,13 +228,16 @@ impl<'a> Startup<'a> {
         });
     }
 
-    /// Lets the Raft node report its [`NodeActivity`] to the peers that assemble an overview of the cluster.
-    fn set_activity_handler(&self, node: &Node, extension: Option<Weak<dyn Extension>>) {
+    /// Lets the Raft node report its activity to the peers that assemble an overview of the cluster.
+    fn set_activity_handler(&self, index: &IndexService, chooser: Option<Weak<dyn Chooser>>) {
         let metrics = Arc::clone(&self.metrics);
-        node.set_activity_handler(move |node: Node| {
+        let tokenizers = Arc::clone(&index.tokenizers);
+        index.node.set_activity_handler(move |node: Node| {
             let metrics = Arc::clone(&metrics);
-            let extension = extension.as_ref().and_then(Weak::upgrade);
-            let encoding = tokio::task::spawn_blocking(move || encode_activity(&node, &metrics, extension));
+            let models = tokenizers.models();
+            let chooser = chooser.as_ref().and_then(Weak::upgrade);
+            let encoding =
+                tokio::task::spawn_blocking(move || encode_activity(&node, &metrics, &models, chooser.as_deref()));
             // The panic hook logs a panic of the task.
             async move { encoding.await.ok().flatten() }.boxed()
         });
@@ -229,21 +247,24 @@ impl<'a> Startup<'a> {
     pub(super) fn loaded_node(
         &self,
         index: &IndexService,
-        chooser: Option<&dyn Chooser>,
+        chooser: Option<Arc<dyn Chooser>>,
         extension: Option<Arc<dyn Extension>>,
     ) -> LoadedNode {
         LoadedNode {
             node: index.node.clone(),
             health: Arc::clone(&index.health),
-            registry: self.registry(&index.node, chooser),
+            registry: self.registry(index, chooser.as_deref()),
+            chooser,
             tokenizers: Arc::clone(&index.tokenizers),
             extension,
         }
     }
 
     /// Returns the metrics of the index service and of the extension.
-    fn registry(&self, node: &Node, chooser: Option<&dyn Chooser>) -> Registry {
-        let mut registry = metrics::registry(Arc::clone(&self.metrics), node.clone(), Arc::clone(&self.credentials));
+    fn registry(&self, index: &IndexService, chooser: Option<&dyn Chooser>) -> Registry {
+        let mut registry =
+            metrics::registry(Arc::clone(&self.metrics), index.node.clone(), Arc::clone(&self.credentials));
+        registry.register_collector(Box::new(TokenizerFiles(Arc::clone(&index.tokenizers))));
         if let Some(chooser) = chooser {
             chooser.register_metrics(&mut registry);
         }
@@ -260,7 +281,7 @@ impl<'a> Startup<'a> {
         extension: Option<Arc<dyn Extension>>,
     ) -> anyhow::Result<()> {
         let parts = grpc::GrpcParts {
-            registry: self.registry(&index.node, chooser.as_deref()),
+            registry: self.registry(index, chooser.as_deref()),
             chooser,
             extension,
             tokenizers: Arc::clone(&index.tokenizers),
@@ -279,10 +300,14 @@ impl<'a> Startup<'a> {
     }
 }
 
-/// Returns the node's [`NodeActivity`] as JSON. Blocking.
-fn encode_activity(node: &Node, metrics: &Metrics, extension: Option<Arc<dyn Extension>>) -> Option<Bytes> {
-    let extension_traffic = extension.map(|extension| extension.last_hour());
-    let activity = NodeActivity::read(node, metrics, extension_traffic);
+/// Returns the node's activity as JSON. Blocking.
+fn encode_activity(
+    node: &Node,
+    metrics: &Metrics,
+    models: &LocalModels,
+    chooser: Option<&dyn Chooser>,
+) -> Option<Bytes> {
+    let activity = read_activity(node, metrics, models, chooser);
     // Serializing plain data into memory can't fail.
     serde_json::to_vec(&activity).ok().map(Bytes::from)
 }

@@ -138,7 +138,7 @@ async fn report_listed_chains(server: &Server) -> Entries {
     entries
 }
 
-/// A reader that follows the rules of docs/index/contract.md.
+/// A reader that follows the rules of inferencecache.proto.
 struct Watcher {
     events: Streaming<wire::CacheEvent>,
     entries: Entries,

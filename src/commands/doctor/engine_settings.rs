@@ -104,7 +104,7 @@ pub(super) async fn inspect(settings: &EngineSettings) -> Result<Inspection, Pro
                 let cure = match reason {
                     Unindexable::SlidingWindows => "Start vLLM with --disable-sliding-window.",
                     Unindexable::NoFullAttention | Unindexable::UnknownFormat => {
-                        "See the supported engines and models in docs/index/run-a-sidecar.md."
+                        "See the supported engines and models in docs/supported-engines.md."
                     }
                 };
                 add(Effect::NoEvents, &format!("no block can be indexed, because {reason}"), cure.into());

@@ -103,7 +103,7 @@ impl Setup {
             return Problem::new(
                 format!("{what}, because its sidecar has reported no prefixes"),
                 "Check the sidecar's --events and --replay. With --http, its metrics count dropped blocks by reason: \
-                 see docs/index/run-a-sidecar.md.",
+                 see docs/sidecar-metrics.md.",
             );
         }
         Problem::new(what, advice(request, &explained))

@@ -1,16 +1,24 @@
-//! Checks that the nodes give a text the same token ids as the engine.
+//! Checks that all nodes have the same tokenizer for the model, and give a text the same token ids as the engine.
 
+use super::node_metrics::MetricsPage;
 use super::report::{Outcome, Problem};
 use super::setup::Setup;
 use prefixd_net::error_chain;
 use prefixd_proto::inferencecache::LookupRouteRequest;
 use serde_json::json;
+use std::collections::BTreeSet;
 
 /// Message of which the token ids are compared. Tokenizers differ in numbers, quotation marks and accents.
 pub const TOKENIZER_TEXT: &str = "What's 12 + 30? \"Forty-two\", écrit en lettres.";
 
+/// The metric with the digests of a node's tokenizers.
+const FILES_METRIC: &str = "prefixd_tokenizer_files";
+
 /// Compares the tokenizer and chat template of a node with those of an engine.
 pub(crate) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
+    if let Some(problem) = compare_files(setup) {
+        return Ok(Outcome::Warning(problem));
+    }
     let (Some(client), Some(engine)) = (setup.client(), setup.engines.first()) else {
         return Ok(Outcome::Skipped("no engine with events is known".to_owned()));
     };
@@ -38,11 +46,33 @@ pub(crate) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
             engine_ids.len()
         ),
         format!(
-            "Put the engine's tokenizer files and chat template into {:?} below --tokenizer-models-dir of the nodes, and restart them.",
+            "Put the engine's tokenizer files and chat template into {:?} below --tokenizer-models-dir of the nodes.",
             setup.model
         ),
     );
     // The picker and /v1/route notice the difference and ask the engine.
     let uses_router = setup.args.picker.is_some() || setup.args.route.is_some();
     if uses_router { Ok(Outcome::Warning(problem)) } else { Err(problem) }
+}
+
+/// Reports files that differ between the nodes. It also reports a model without a tokenizer, if the user has named the
+/// model, or if others have one.
+fn compare_files(setup: &Setup) -> Option<Problem> {
+    let model = &setup.model;
+    let digest = |page: &MetricsPage| {
+        let sample = page.series(FILES_METRIC).find(|sample| sample.has_label("model", model))?;
+        Some(sample.label("digest")?.into_owned())
+    };
+    let digests: BTreeSet<_> = setup.pages.iter().map(digest).collect();
+    let has_others = setup.pages.iter().any(|page| page.series(FILES_METRIC).next().is_some());
+    let is_expected = has_others || setup.args.model.is_some() && !setup.has_router();
+    let problem = match digests.len() {
+        _ if model.is_empty() => return None,
+        2.. if digests.contains(&None) => format!("only some nodes have a tokenizer for {model:?}"),
+        2.. => format!("the tokenizer files of {model:?} differ between the nodes"),
+        _ if digests.contains(&None) && is_expected => format!("the nodes have no tokenizer for {model:?}"),
+        _ => return None,
+    };
+    let fix = format!("Put the model's files into {model:?} below --tokenizer-models-dir of each node.");
+    Some(Problem::new(problem, fix))
 }

@@ -1,4 +1,4 @@
-//! The lines of `prefixd top` about the requests to the proxies.
+//! The lines of `prefixd top` about the requests.
 
 use crate::table::{known, line, share};
 use prefixd_routing::journal::format_us;

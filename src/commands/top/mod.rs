@@ -166,6 +166,6 @@ fn lacks_tls(error: &HttpError) -> bool {
 fn read_first_token(file: &FlagFile) -> Result<String> {
     let content = file.read()?;
     let text = str::from_utf8(&content.bytes).map_err(|_| file.error("is not UTF-8 text"))?;
-    let token = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
+    let token = text.split(['\r', '\n']).map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
     Ok(token.ok_or_else(|| file.error("contains no token"))?.to_owned())
 }

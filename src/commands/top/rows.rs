@@ -45,12 +45,13 @@ fn snapshot_age(usage: &NodeUsage) -> String {
     }
 }
 
-/// Lines on the index and its lookups. If the proxies have served requests, the lines describe these instead.
+/// Lines on the index and its lookups. If there have been requests, the lines describe these instead of the index.
 pub(super) fn traffic(overview: &RouterOverview) -> String {
     if overview.requests.totals.requests == 0 {
         return format!("{}{}\n{}", index(overview), lookups(overview), router::top::waiting(overview));
     }
-    router::top::traffic(overview)
+    let lookups = if overview.index.has_lookups { lookups(overview) + "\n" } else { String::new() };
+    lookups + &router::top::traffic(overview)
 }
 
 /// Lines on the causes of waits, the advice, the slowest requests and the latest events.
@@ -102,8 +103,9 @@ fn lookups(overview: &RouterOverview) -> String {
     };
     let asked = asked.iter().sum::<u64>();
     let misses: u64 = without_hint.iter().map(|row| row.count).sum();
+    let estimated = if rates.is_estimated { "an estimated " } else { "" };
     let mut text = format!(
-        "{measured};\nlookups predicted hits for {predicted} of {asked} prompt tokens; {misses} of {lookups} lookups got no hint"
+        "{measured};\nlookups predicted hits for {estimated}{predicted} of {asked} prompt tokens; {misses} of {lookups} lookups got no hint"
     );
     if let Some(first) = without_hint.first() {
         text += &format!(" ({} × {})", first.count, first.reason);

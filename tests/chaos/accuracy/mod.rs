@@ -1,5 +1,5 @@
 //! Compares the index with the caches of simulated engines, after accidents of producers, engines and nodes in random
-//! order. docs/index/benchmarks.md has the results of the first test.
+//! order. docs/contributing/reliability.md has the results of the first test.
 //!
 //! - *Recall* is the found share of the cached blocks, in all conversations or in those that have continued.
 //! - *Excess* is the share of the found blocks that the engine doesn't hold, in all conversations.

@@ -159,6 +159,27 @@ async fn names_a_tokenizer_that_differs_from_the_engine() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn names_a_model_whose_tokenizer_is_missing_or_differs_between_nodes() {
+    let mut cluster = Cluster::new(2, &["--reload-interval=100ms"]);
+    let folders = ["first", "second"].map(|name| cluster.root().join(name));
+    for (node, folder) in cluster.nodes.iter_mut().zip(&folders) {
+        write_model(&folder.join("other"), "");
+        node.flags.push(format!("--tokenizer-models-dir={}", folder.display()));
+    }
+    cluster.start().await;
+    let _engine = start_engine(&cluster, 0, TENANT, MODEL).await;
+    let says = async |text: &str| {
+        let output = doctor(&cluster, &["--model", MODEL]).await;
+        if output.stdout.contains(text) { Ok(()) } else { Err(output.text()) }
+    };
+    cluster.wait("no tokenizer", async || says("the nodes have no tokenizer for").await).await;
+    write_model(&folders[0].join(MODEL), "a");
+    cluster.wait("one tokenizer", async || says("only some nodes have a tokenizer").await).await;
+    write_model(&folders[1].join(MODEL), "b");
+    cluster.wait("two tokenizers", async || says("differ between the nodes").await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn shows_the_wrong_tenant_of_lookups_at_another_node() {
     let mut cluster = Cluster::new(2, &[]);
     cluster.start().await;

@@ -1,5 +1,5 @@
 //! Retry of a call that a GOAWAY has left unprocessed. The official gRPC libraries implement it as a *transparent
-//! retry* (gRFC A6). tonic doesn't, so docs/index/contract.md tells users of plain tonic to retry.
+//! retry* (gRFC A6). tonic doesn't, so docs/grpc-api.md tells users of plain tonic to retry.
 
 use std::error::Error;
 use tonic::Status;

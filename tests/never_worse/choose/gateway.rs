@@ -1,4 +1,4 @@
-//! A gateway as in docs/index/write-a-gateway.md. It gets its engines from prefixd or by round-robin, and treats their
+//! A gateway as in docs/choose-reference.md. It gets its engines from prefixd or by round-robin, and treats their
 //! failures in the same way with both.
 
 use super::script::OWNER;

@@ -74,8 +74,8 @@ fn unknown_models_have_few_choosers_and_displace_no_engines() {
 fn one_request_at_a_time_waits_for_the_nodes_during_an_outage() {
     let fallback = Fallback::default();
     let (start, timeout) = (Instant::now(), Duration::from_secs(2));
-    assert!(fallback.record_error(Code::Unavailable, true, start));
-    assert!(!fallback.record_error(Code::Unavailable, true, start));
+    assert!(fallback.record_error(Code::Unavailable, true, 0, start));
+    assert!(!fallback.record_error(Code::Unavailable, true, 0, start));
     assert!(fallback.skips_nodes(start, timeout));
     assert!(!fallback.skips_nodes(start + OUTAGE_PAUSE, timeout));
     assert!(fallback.skips_nodes(start + OUTAGE_PAUSE, timeout));

@@ -8,6 +8,7 @@ use prefixd_simulator::engine::Config;
 use prefixd_test_simulation::balancer::{self, Balancing};
 use prefixd_test_simulation::cluster::{Cluster, Node};
 use prefixd_test_simulation::engine::{Behavior, Connector, Control};
+use prefixd_test_simulation::gateway;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +25,8 @@ const STREAM_INTERVAL: u64 = 128;
 pub enum Routing {
     /// prefixd's nodes, with these weights and otherwise with their defaults.
     Prefixd(Tuning),
+    /// The same nodes behind gateways that call Choose.
+    Choose,
     /// A load balancer.
     Rival(Balancing),
 }
@@ -35,7 +38,7 @@ pub struct Fleet {
     pub engines: Vec<Arc<Control>>,
     /// Empty for a rival.
     pub nodes: Vec<Node>,
-    /// The address of each node. A rival has as many entries, so that clients draw the same random numbers.
+    /// The address of each node or gateway. A rival has as many entries, so that clients draw the same random numbers.
     pub proxies: Vec<SocketAddr>,
 }
 
@@ -43,6 +46,7 @@ impl Fleet {
     pub async fn start(scenario: &Scenario, routing: Routing) -> Self {
         let fleet = match routing {
             Routing::Prefixd(tuning) => Self::with_nodes(scenario, Policy::LowestCost, tuning).await,
+            Routing::Choose => Self::with_nodes(scenario, Policy::LowestCost, Tuning::default()).await.with_gateways(),
             Routing::Rival(balancing) => Self::with_balancer(scenario, balancing),
         };
         sleep(START_TIME).await;
@@ -64,6 +68,14 @@ impl Fleet {
         fleet.nodes = cluster.start_nodes(scenario.nodes, &pools, &queue).await;
         fleet.proxies = fleet.nodes.iter().map(|node| node.addr).collect();
         fleet
+    }
+
+    fn with_gateways(mut self) -> Self {
+        for (addr, host) in self.proxies.iter_mut().zip(0..) {
+            *addr = SocketAddr::from(([10, 254, 0, host], 8000));
+            gateway::start(*addr, &self.nodes, 0.0);
+        }
+        self
     }
 
     fn with_balancer(scenario: &Scenario, balancing: Balancing) -> Self {

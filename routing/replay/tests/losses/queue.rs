@@ -1,4 +1,4 @@
-//! What the queue does for keys and for agents in a saturated pool. See docs/router/queue-requests.md.
+//! What the queue does for keys and for agents in a saturated pool. See docs/queue-requests.md.
 
 use super::client::{Client, MODEL, Reply, summarize};
 use super::fleet::{Fleet, Routing};
@@ -48,6 +48,10 @@ fn run<T>(scenario: &Scenario, routing: Routing, traffic: impl AsyncFnOnce(Clien
     })
 }
 
+fn frontends() -> [(&'static str, Routing); 2] {
+    [("proxy", Routing::Prefixd(Tuning::default())), ("Choose", Routing::Choose)]
+}
+
 /// Answers per second after the warm-up.
 fn throughput(client: &Client, replies: &[Reply]) -> f64 {
     let period = client.period.start + WARM_UP..client.period.end;
@@ -73,11 +77,15 @@ fn people_meet_their_targets_beside_a_batch_job() {
                 (summarize(&scenario, &questions), throughput(&client, &jobs) + throughput(&client, &questions))
             })
         };
-        let (people, answers) = play(Routing::Prefixd(Tuning::default()));
         let (unprotected, most_answers) = play(Routing::Rival(Balancing::LeastRequests));
-        let kept = answers / most_answers;
-        println!("{resource}: {kept:.2} of the throughput\n    queue: {people}\n    least requests: {unprotected}");
-        assert!(people.within_targets >= 0.9 && kept >= 0.9, "{resource}");
+        for (frontend, routing) in frontends() {
+            let (people, answers) = play(routing);
+            let kept = answers / most_answers;
+            println!(
+                "{resource}, {frontend}: {kept:.2} of the throughput\n    queue: {people}\n    least requests: {unprotected}"
+            );
+            assert!(people.within_targets >= 0.9 && kept >= 0.9, "{resource}, {frontend}");
+        }
     }
 }
 
@@ -85,15 +93,17 @@ fn people_meet_their_targets_beside_a_batch_job() {
 #[ignore = "takes minutes without optimization"]
 fn keys_share_a_pool_by_their_weights() {
     for (resource, scenario, batch) in saturated_pools() {
-        let ratio = run(&scenario, Routing::Prefixd(Tuning::default()), async |client| {
-            let (heavy, light) = tokio::join!(
-                with_key(&client, "3").closed_loop(batch, 0..600),
-                with_key(&client, "1").closed_loop(batch, 600..1_000)
-            );
-            throughput(&client, &heavy) / throughput(&client, &light)
-        });
-        println!("{resource}: weights 3 and 1 get {ratio:.2} to 1");
-        assert!((2.4..=3.6).contains(&ratio), "{resource}");
+        for (frontend, routing) in frontends() {
+            let ratio = run(&scenario, routing, async |client| {
+                let (heavy, light) = tokio::join!(
+                    with_key(&client, "3").closed_loop(batch, 0..600),
+                    with_key(&client, "1").closed_loop(batch, 600..1_000)
+                );
+                throughput(&client, &heavy) / throughput(&client, &light)
+            });
+            println!("{resource}, {frontend}: weights 3 and 1 get {ratio:.2} to 1");
+            assert!((2.4..=3.6).contains(&ratio), "{resource}, {frontend}");
+        }
     }
 }
 
@@ -110,9 +120,11 @@ fn agents_that_overflow_the_caches_are_protected() {
                 throughput(&client, &client.clone().closed_loop(agents, 0..80).await)
             })
         };
-        let protected = play(Routing::Prefixd(Tuning::default()));
         let sticky = play(Routing::Rival(Balancing::Sticky));
-        println!("events={has_events}: {protected:.1} answers/s, {sticky:.1} with sticky sessions");
-        assert!(protected >= 1.5 * sticky);
+        for (frontend, routing) in frontends() {
+            let protected = play(routing);
+            println!("events={has_events}, {frontend}: {protected:.1} answers/s, {sticky:.1} with sticky sessions");
+            assert!(protected >= 1.5 * sticky);
+        }
     }
 }

@@ -22,7 +22,7 @@ const MAX_PLAIN_RATIO: f64 = 1.3;
 /// The outcomes of one scenario.
 pub struct Verdict {
     scenario: Scenario,
-    /// One for each rival and period.
+    /// One for each frontend, rival and period.
     pairs: Vec<Pair>,
     /// The invariants that prefixd has violated.
     pub violations: Vec<String>,
@@ -31,6 +31,8 @@ pub struct Verdict {
 /// The outcomes of prefixd and of one rival in one period.
 struct Pair {
     period: &'static str,
+    /// How the requests have reached prefixd.
+    frontend: &'static str,
     own: Outcome,
     rival: Balancing,
     other: Outcome,
@@ -52,18 +54,21 @@ impl Pair {
 }
 
 impl Verdict {
-    /// Plays prefixd and all rivals.
+    /// Plays the proxy, Choose and all rivals.
     pub fn play(scenario: Scenario) -> Self {
-        let own = play(&scenario, Routing::Prefixd(Tuning::default()));
+        let frontends = [("proxy", Routing::Prefixd(Tuning::default())), ("Choose", Routing::Choose)];
+        let frontends = frontends.map(|(name, routing)| (name, play(&scenario, routing)));
         let mut pairs = Vec::new();
         for rival in RIVALS {
             let other = play(&scenario, Routing::Rival(rival));
-            pairs.push(Pair { period: "whole time", own: own.whole, rival, other: other.whole });
-            if let Some((own, other)) = own.after_rush.zip(other.after_rush) {
-                pairs.push(Pair { period: "after the rush", own, rival, other });
+            for &(frontend, ref own) in &frontends {
+                pairs.push(Pair { period: "whole time", frontend, own: own.whole, rival, other: other.whole });
+                if let Some((own, other)) = own.after_rush.zip(other.after_rush) {
+                    pairs.push(Pair { period: "after the rush", frontend, own, rival, other });
+                }
             }
         }
-        Self { scenario, pairs, violations: own.violations }
+        Self { scenario, pairs, violations: frontends.into_iter().flat_map(|(_, own)| own.violations).collect() }
     }
 
     /// The largest deficit against any rival in any period, as a multiple of its margin.
@@ -94,8 +99,11 @@ impl fmt::Display for Verdict {
         let mut pairs: Vec<&Pair> = self.pairs.iter().collect();
         pairs.sort_by_key(|pair| pair.period);
         for period in pairs.chunk_by(|a, b| a.period == b.period) {
-            write!(formatter, "\n    {}\n        prefixd: {}", period[0].period, period[0].own)?;
-            for Pair { rival, other, .. } in period {
+            write!(formatter, "\n    {}", period[0].period)?;
+            for Pair { frontend, own, .. } in period.iter().filter(|pair| pair.rival == PLAIN_PROXY) {
+                write!(formatter, "\n        {frontend}: {own}")?;
+            }
+            for Pair { rival, other, .. } in period.iter().filter(|pair| pair.frontend == period[0].frontend) {
                 write!(formatter, "\n        {rival:?}: {other}")?;
             }
         }

@@ -4,7 +4,9 @@ import { $, capitalized, compact, known } from "../elements.js";
 import { showComparison } from "./comparison.js";
 
 const sections = document.createElement("template");
-sections.innerHTML = await (await fetch("extension/sections.html")).text();
+const response = await fetch("extension/sections.html");
+if (!response.ok) throw new Error(`The sections have the status ${response.status}.`);
+sections.innerHTML = await response.text();
 for (const section of [...sections.content.children]) {
   section.hidden = section.matches(".proxied, #comparison");
   $(section.dataset.before).before(section);
@@ -22,7 +24,7 @@ const ROLE_COLUMN = { name: "Role", key: (engine) => engine.role ?? "", cell: (e
 /** The lists of columns that were used so far. A table is only rebuilt if it gets another list. */
 const columnLists = new Map();
 
-/** Adds the requests if a proxy has had any, and the role if an engine has one. */
+/** Adds the requests if there have been any, and the role if an engine has one. */
 export function engineColumns(overview, indexColumns) {
   const hasRequests = overview.latest.length > 0;
   const hasRoles = overview.engines.some(({ role }) => role && role !== "both");
@@ -51,7 +53,7 @@ export const query = () => `?window=${$("window").value}`;
 export function show(overview) {
   showRequests(overview);
   showComparison(overview.comparison);
-  // If clients use the proxy, their requests come before the index.
+  // The requests come before the index.
   const next = overview.latest.length ? $("explain") : $("proxy");
   if ($("index").nextElementSibling !== next) next.before($("index"));
 }
@@ -61,8 +63,10 @@ export function connect(call, refresh) {
   $("find").onsubmit = async (event) => {
     event.preventDefault();
     $("find-error").textContent = "";
+    const id = $("request-id").value.trim();
     try {
-      openRequest(await call(`requests/${encodeURIComponent($("request-id").value.trim())}`));
+      if (!id) throw new Error("Enter the id of a request.");
+      openRequest(await call(`requests?${new URLSearchParams({ id })}`));
     } catch (error) {
       $("find-error").textContent = capitalized(error.message);
     }

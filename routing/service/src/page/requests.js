@@ -1,4 +1,4 @@
-// The requests to the proxies of all nodes: figures, charts, causes, keys, and single requests.
+// The requests of all nodes: figures, charts, causes, keys, and single requests.
 
 import { Chart } from "../charts.js";
 import { $, bar, capitalized, clock, compact, duration, element, fill, known, latency, percent, plural, prose, share, update, whole } from "../elements.js";
@@ -172,6 +172,7 @@ const WAIT_COLUMNS = [
 
 function statusCell({ status, error }) {
   if (error === "client_closed") return { text: "client left", state: "warning" };
+  if (error === "not_reported" || error === "not_routed") return { text: error.replace("_", " "), state: "warning" };
   return { text: known(status, String), state: error ? "bad" : "ok", note: error === String(status) ? "" : error };
 }
 
@@ -181,7 +182,7 @@ const REQUEST_COLUMNS = [
   { name: "Status", cell: statusCell },
   { name: "Client", cell: (request) => ({ text: request.key ?? "–", note: request.user_agent }) },
   { name: "Engine", cell: (request) => [request.prefill_engine, request.engine ?? "–"].filter(Boolean).join(" → ") },
-  { name: "Why", cell: (request) => request.explanation.replaceAll("`", "") },
+  { name: "Why", cell: (request) => prose(request.explanation).map((part) => part.textContent ?? part).join("") },
 ];
 
 function showList() {
@@ -230,9 +231,10 @@ function timeline(record) {
 
 function facts(request) {
   const kinds = ["prompt", "predicted", "cached", "output"].filter((kind) => typeof request[`${kind}_tokens`] === "number");
+  const isEstimated = { prompt: request.is_prompt_estimated, predicted: request.is_prediction_estimated, output: request.is_output_estimated };
   const computed = ({ tokens, cause, detail }) => `${CAUSES[cause] ?? cause}: ${whole(tokens)}${detail ? ` (${detail})` : ""}`;
   const all = [
-    ["Call", `${request.method} ${request.path} at ${request.node}, ${clock(request.start_us / 1e6)}`],
+    ["Call", `${request.is_reported ? "Choose for" : request.method} ${request.path} at ${request.node}, ${clock(request.start_us / 1e6)}`],
     ["Status", request.status],
     ["Error", request.error],
     ["Key", request.key],
@@ -249,7 +251,7 @@ function facts(request) {
     ["Reason", request.reason],
     ["Failed on", request.failures?.map(({ engine, status }) => `${engine} (${status ?? "no response"})`).join("\n")],
     ["Waited", Object.entries(request.waits ?? {}).map(([cause, us]) => `${WAITS[cause] ?? cause}: ${latency(us)}`).join("\n")],
-    ["Tokens", kinds.map((kind) => `${whole(request[`${kind}_tokens`])} ${kind}`).join(", ")],
+    ["Tokens", kinds.map((kind) => `${whole(request[`${kind}_tokens`])} ${kind}${isEstimated[kind] ? " (estimate)" : ""}`).join(", ")],
     ["Computed", request.computed?.map(computed).join("\n")],
   ];
   return all.filter(([, value]) => value).flatMap(([name, value]) => [element("dt", {}, name), element("dd", {}, value)]);
@@ -259,7 +261,7 @@ function facts(request) {
 export function openRequest(request) {
   const candidates = request.candidates ?? [];
   update("request-title", `Request ${request.id}`);
-  update("request-explanation", request.explanation);
+  update("request-explanation", ...prose(request.explanation));
   update("timeline", ...timeline(request));
   update("facts", ...facts(request));
   $("choice").hidden = !candidates.length;

@@ -12,4 +12,8 @@ pub use table::RouterSettings;
 pub(crate) use validate::ENGINE_KEY_FLAG;
 
 /// The router's settings, for the configuration of a node.
-pub static SETTINGS: ExtensionSettings = ExtensionSettings { specs: table::SPECS, validate: validate::validate };
+pub static SETTINGS: ExtensionSettings = ExtensionSettings {
+    specs: table::SPECS,
+    passive_keys: &["access_log", "record_trace"],
+    validate: validate::validate,
+};

@@ -51,7 +51,7 @@ prefixd_server::settings_table! {
         /// Time after which a stream that waits in the queue or for a separate prefill receives keep-alives, so that
         /// load balancers don't close its connection; 0 for no keep-alives.
         keep_alive_delay: Duration = "45s", parse::duration(ms(0)..=days(1));
-        /// File to which the proxy appends one JSON line per request, or `-` for standard output. The file is reopened
+        /// File to which the node appends one JSON line per request, or `-` for standard output. The file is reopened
         /// every second, so you can rotate it by renaming it. Disabled by default.
         access_log: Option<PathBuf> = "", parse::optional(parse::path);
         /// File in which to record the requests of all nodes for `prefixd replay`. The trace contains times, lengths,

@@ -13,12 +13,13 @@ fn resolve(line: &str) -> Result<Config, ConfigError> {
 }
 
 #[test]
-fn each_setting_of_the_router_starts_it() {
+fn each_setting_of_the_router_starts_it_unless_it_only_records() {
     assert!(resolve("--default-ttl 1m --max-connections 9").unwrap().extension.is_none());
     for spec in SETTINGS.specs {
         let mut args = ServeArgs { extension: Some(&SETTINGS), ..ServeArgs::default() };
         args.overrides.environment.insert(spec.key.into(), (spec.default)());
-        assert!(Config::resolve(&args, None).unwrap().extension.is_some(), "{}", spec.key);
+        let only_records = ["access_log", "record_trace"].contains(&spec.key);
+        assert_eq!(Config::resolve(&args, None).unwrap().extension.is_none(), only_records, "{}", spec.key);
     }
 }
 

@@ -6,10 +6,10 @@ use futures::future::join_all;
 use prefixd_index::fingerprint;
 use prefixd_proto::DRY_RUN_HEADER;
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
-use prefixd_proto::engine::{FindAncestorsRequest, Orphan};
+use prefixd_proto::engine::{FindAncestorsRequest, Orphan, RegisterRequest};
 use prefixd_proto::gateway::gateway_client::GatewayClient;
 use prefixd_proto::gateway::progress::Event;
-use prefixd_proto::gateway::{ChooseRequest, ChooseResponse, Progress, ReportProgressRequest};
+use prefixd_proto::gateway::{ChooseRequest, ChooseResponse, FailedAttempt, Progress, ReportProgressRequest};
 use prefixd_test_support::model::{BEGIN, END, write_model};
 use prefixd_test_support::stub_engine::StubEngine;
 use serde_json::{Value, json};
@@ -44,9 +44,32 @@ impl Fleet {
     }
 
     async fn report(&self, request_id: u64, event: Event, response_id: &str) {
-        let progress = Progress { request_id, event: event.into(), status: 0, response_id: response_id.into() };
+        self.send(Progress { request_id, event: event.into(), response_id: response_id.into(), ..Default::default() })
+            .await;
+    }
+
+    async fn complete_with_usage(&self, request_id: u64, prompt_tokens: u32) {
+        self.send(Progress { request_id, event: Event::Completed.into(), prompt_tokens, ..Default::default() }).await;
+    }
+
+    async fn send(&self, progress: Progress) {
         let request = ReportProgressRequest { tenant_id: "t".into(), progress: vec![progress] };
         GatewayClient::new(self.server.channel().await).report_progress(request).await.unwrap();
+    }
+
+    /// Chooses until the answer is exact. The cached chat of `a` confirms the tokens of its API.
+    async fn wait_until_exact(&self, request: &ChooseRequest) {
+        let is_exact = async || {
+            let request = ChooseRequest { request_id: new_request().request_id, ..request.clone() };
+            self.choose(request).await.is_exact
+        };
+        wait_until("the index confirms the tokens", is_exact).await;
+    }
+
+    /// Waits until the journal has this number of requests.
+    async fn overview_of(&self, requests: u64) -> RouterOverview {
+        wait_until("the records", async || overview(&self.server).await.requests.totals.requests == requests).await;
+        overview(&self.server).await
     }
 
     async fn responses(&self, outcome: &str) -> Option<f64> {
@@ -90,7 +113,7 @@ fn replica(response: &ChooseResponse) -> &str {
 }
 
 #[tokio::test]
-async fn the_first_call_gets_an_exact_answer_and_the_nodes_tokenizer_serves_all_apis() {
+async fn the_nodes_tokenizer_serves_all_apis_and_is_exact_once_the_index_confirms_it() {
     let dir = tempfile::tempdir().unwrap();
     write_model(&dir.path().join("m"));
     let fleet = Fleet::start(&[("tokenizer_models_dir", dir.path().to_str().unwrap())]).await;
@@ -103,19 +126,167 @@ async fn the_first_call_gets_an_exact_answer_and_the_nodes_tokenizer_serves_all_
         ChooseRequest { body: format!("\u{feff}{}", chat("m", &text())).into(), ..new_request() },
         ChooseRequest { model: "m".into(), ..of_body(CHAT, &chat("alias", &text())) },
     ];
-    for request in requests {
+    for (number, request) in requests.iter().enumerate() {
         let response = fleet.choose(request.clone()).await;
         let found = (replica(&response), &*response.reason, response.prompt_tokens, response.cached_tokens);
-        assert_eq!((found, response.is_exact), (("a", "cached_prefix", 82, 80), true), "{request:?}");
+        assert_eq!(found, ("a", "cached_prefix", 82, 80), "{request:?}");
+        assert!(number > 4 || response.is_exact == (number == 4), "only token ids are exact at once: {request:?}");
         assert!(response.prefer_this_node);
         assert_eq!(response.engine.unwrap().url, format!("http://{}", fleet.engines[0].local_addr().unwrap()));
         fleet.report(request.request_id, Event::Completed, "").await;
     }
     assert_eq!(fleet.responses("ok").await, Some(7.0));
     assert_eq!((fleet.server.metric(ASKED).await, fleet.server.metric(MATCHED).await), (Some(574.0), Some(560.0)));
-    let overview = overview(&fleet.server).await.index;
+    let overview = fleet.overview_of(7).await.index;
     assert_eq!((overview.traffic.lookups, overview.traffic.matched.iter().sum()), (7, 560_u64));
     assert_eq!((&*overview.summary.level, overview.has_lookups, overview.notices), ("ok", true, vec![]));
+    for request in &requests {
+        fleet.wait_until_exact(request).await;
+    }
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn reported_counts_reveal_a_wrong_template_and_a_corrected_one_needs_no_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    write_model(&dir.path().join("other"));
+    let flags = [("tokenizer_models_dir", dir.path().to_str().unwrap()), ("reload_interval", "100ms")];
+    let fleet = Fleet::start(&flags).await;
+    let notices = async || overview(&fleet.server).await.index.notices.concat();
+    assert!(notices().await.contains("no tokenizer for m."), "{}", notices().await);
+
+    let (folder, new) = (dir.path().join("m"), dir.path().join(".new"));
+    write_model(&new);
+    let template = std::fs::read_to_string(new.join("chat_template.jinja")).unwrap();
+    std::fs::write(new.join("chat_template.jinja"), format!("w1 {template}")).unwrap();
+    std::fs::rename(new, &folder).unwrap();
+    wait_until("the tokenizer is loaded", async || notices().await.is_empty()).await;
+    for _ in 0..10 {
+        let request = of_body(CHAT, &chat("m", &text()));
+        let response = fleet.choose(request.clone()).await;
+        assert_eq!((response.prompt_tokens, response.is_exact), (83, false));
+        fleet.complete_with_usage(request.request_id, 82).await;
+    }
+    let findings = async || {
+        let findings = overview(&fleet.server).await.index.findings;
+        findings.iter().map(ToString::to_string).collect::<String>()
+    };
+    wait_until("a finding appears", async || findings().await.contains("--chat-template")).await;
+    assert!(findings().await.contains("engines of m in the tenant t"));
+
+    std::fs::write(folder.join("chat_template.jinja"), "{% if").unwrap();
+    wait_until("the error is shown", async || notices().await.contains("can't load the tokenizer files of m")).await;
+    assert_eq!(fleet.choose(of_body(CHAT, &chat("m", &text()))).await.prompt_tokens, 83, "the previous version");
+    std::fs::write(folder.join("chat_template.jinja"), template).unwrap();
+    fleet.wait_until_exact(&of_body(CHAT, &chat("m", &text()))).await;
+    wait_until("the finding ends", async || findings().await.is_empty()).await;
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn without_tokens_the_estimates_follow_the_reported_counts() {
+    let fleet = Fleet::start(&[]).await;
+    for words in [200_u32, 900, 50, 3_000] {
+        let request = of_body(CHAT, &chat("m", &"ten bytes ".repeat(words as usize)));
+        let estimate = fleet.choose(request.clone()).await.prompt_tokens;
+        assert_eq!(estimate.abs_diff(words) <= words / 20, words != 200, "{estimate} instead of {words}");
+        fleet.complete_with_usage(request.request_id, words).await;
+    }
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn a_request_with_a_retry_has_one_record_without_its_text() {
+    let dir = tempfile::tempdir().unwrap();
+    let [log, trace] = ["log", "trace"].map(|name| dir.path().join(name));
+    let fleet = Fleet::start(&[("access_log", log.to_str().unwrap()), ("record_trace", trace.to_str().unwrap())]).await;
+    let named = || ChooseRequest {
+        log_id: "../a".into(),
+        client: "team".into(),
+        ..of_body("/v1/chat/completions?key=secret", &chat("m", "secret"))
+    };
+    let first = ChooseRequest { allowed_engines: vec!["a".into()], ..named() };
+    let failed_attempts = ["a", "invented"].map(|name| FailedAttempt { replica_id: name.into(), status: 503 }).into();
+    let second = ChooseRequest { excluded_engines: vec!["a".into()], failed_attempts, elapsed_ms: 700, ..named() };
+    for request in [&first, &second] {
+        fleet.choose(request.clone()).await;
+    }
+    let event = Event::Failed.into();
+    fleet
+        .send(Progress { request_id: first.request_id, event, status: 503, is_retried: true, ..Default::default() })
+        .await;
+    fleet.report(second.request_id, Event::FirstToken, "").await;
+    let usage = Progress { prompt_tokens: 40, cached_tokens: Some(16), output_tokens: Some(9), ..Default::default() };
+    fleet.send(Progress { request_id: second.request_id, event: Event::Completed.into(), ..usage }).await;
+
+    let shown = fleet.overview_of(1).await;
+    let mut errors = Vec::from_iter(shown.index.engines.iter().map(|row| (&*row.replica, row.errors)));
+    errors.sort();
+    assert_eq!((errors, shown.requests.totals.errors), (vec![("a", Some(1)), ("b", Some(0))], 0));
+    let (status, _, found) = fleet.server.internal("GET", "/requests?id=..%2Fa", "").await;
+    let found: Value = serde_json::from_str(&found).unwrap();
+    assert_eq!((status, &found["candidates"][0]["replica"]), (200, &json!("b")));
+    fleet.stop().await;
+    let text = std::fs::read_to_string(log).unwrap();
+    let line: Value = serde_json::from_str(&text).unwrap();
+    let expected = json!({
+        "id": "../a", "key": "team", "engine": "b", "status": 200, "error": null, "attempts": 2, "retry_us": 700_000,
+        "failures": [{"engine": "a", "status": 503}], "prompt_tokens": 40, "cached_tokens": 16, "output_tokens": 9,
+    });
+    for (field, value) in expected.as_object().unwrap() {
+        assert_eq!(line[field], *value, "{field}");
+    }
+    assert!(line["first_token_us"].as_u64() >= Some(700_000) && !text.contains("secret"), "{text}");
+}
+
+#[tokio::test]
+async fn a_long_name_is_routed_and_recorded_as_a_hash() {
+    let fleet = Fleet::start(&[]).await;
+    let long = || "token".repeat(1_000);
+    let request = ChooseRequest { client: long(), session: long(), log_id: long(), ..of_tokens(tokens()) };
+    assert_eq!(replica(&fleet.choose(request.clone()).await), "a");
+    fleet.report(request.request_id, Event::Cancelled, "").await;
+    let record = fleet.overview_of(1).await.latest.remove(0).record;
+    assert_eq!((&record.id, record.error.as_deref()), (&format!("{:016x}", request.request_id), Some("client_closed")));
+    assert!(!record.key.as_ref().unwrap().contains("token"));
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn only_a_hit_confirms_a_form_of_request_and_any_other_length_refutes_it() {
+    let dir = tempfile::tempdir().unwrap();
+    write_model(&dir.path().join("m"));
+    let fleet = Fleet::start(&[("tokenizer_models_dir", dir.path().to_str().unwrap())]).await;
+    // Its question is too short for the index to confirm it.
+    let short =
+        json!({"model": "m", "messages": [{"role": "system", "content": text()}, {"role": "user", "content": "w1"}]});
+    let mut with_tools = short.clone();
+    with_tools["tools"] = json!([{"type": "function", "function": {"name": "f", "parameters": {}}}]);
+    // (body, reported usage, whether the answer is exact)
+    for (number, (body, prompt_tokens, cached_tokens, is_exact)) in [
+        (&short, 84, None, false),
+        (&short, 84, Some(80), false),
+        (&with_tools, 150, None, true),
+        (&with_tools, 150, None, false),
+        (&short, 9_000, None, true),
+        (&short, 84, Some(80), false),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let request = ChooseRequest { allowed_engines: vec!["a".into()], ..of_body(CHAT, body) };
+        assert_eq!(fleet.choose(request.clone()).await.is_exact, is_exact, "request {number}");
+        let event = Event::Completed.into();
+        fleet
+            .send(Progress {
+                request_id: request.request_id,
+                event,
+                prompt_tokens,
+                cached_tokens,
+                ..Default::default()
+            })
+            .await;
+    }
     fleet.stop().await;
 }
 
@@ -142,6 +313,27 @@ async fn a_call_names_its_adapter_its_salt_and_its_engines() {
         assert_eq!(replica(&response), expected.unwrap_or(replica(&response)), "{request:?}");
         assert_eq!(response.engine.is_none(), expected == Some(""), "{request:?}");
     }
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn a_request_without_a_body_reaches_an_engine_of_any_model() {
+    let fleet = Fleet::start(&[]).await;
+    let registration = RegisterRequest {
+        tenant_id: "t".into(),
+        model_id: "other".into(),
+        replica: Some(engine("c", "127.0.0.1:9")),
+        new_cache: true,
+        registration_id: 1,
+    };
+    EngineReportsClient::new(fleet.server.channel().await).register(registration).await.unwrap();
+    let has_engine = async || fleet.choose(of_body(CHAT, &chat("other", "hi"))).await.engine.is_some();
+    wait_until("the second model is known", has_engine).await;
+
+    let response = fleet.choose(ChooseRequest { path: "/v1/models".into(), ..new_request() }).await;
+    assert_eq!((response.reason.as_str(), response.engine.is_some()), ("no_prompt", true));
+    let unreadable = ChooseRequest { path: CHAT.into(), body: "{".into(), ..new_request() };
+    assert_eq!(fleet.choose(unreadable).await.engine, None);
     fleet.stop().await;
 }
 
@@ -187,7 +379,6 @@ async fn refuses_invalid_fields() {
 
 #[tokio::test]
 async fn a_request_counts_once_and_a_dry_run_not_at_all() {
-    // A router with settings has its own counters for the overview.
     for flags in [&[][..], &[("engine_networks", "127.0.0.0/8")]] {
         let fleet = Fleet::start(flags).await;
         if !flags.is_empty() {
@@ -206,7 +397,7 @@ async fn a_request_counts_once_and_a_dry_run_not_at_all() {
         }
         let asked = fleet.server.metric("prefixd_route_prompt_tokens_total{kind=\"asked\"}").await;
         assert_eq!((asked, fleet.responses("ok").await), (Some(5_000.0), Some(1.0)));
-        let overview = overview(&fleet.server).await.index;
+        let overview = fleet.overview_of(1).await.index;
         assert_eq!((overview.traffic.lookups, overview.traffic.asked.iter().sum()), (1, 5_000_u64));
         assert!(overview.findings.iter().all(|finding| finding.code.name != "no_frontend"));
         fleet.server.stop().await;

@@ -169,6 +169,29 @@ async fn a_gateway_excludes_and_allows_engines_by_name() {
 }
 
 #[tokio::test]
+async fn a_dry_run_does_not_count_as_a_request() {
+    let server = start(&[], &[]).await;
+    let stub = start_engine("m");
+    register(&server, engine("a", &stub.address.to_string()), &[]).await;
+    for (path, counts) in [("/v1/route?dry_run=true", false), ("/v1/route", true)] {
+        assert_eq!(post(&server, path, &[], &prompt("m", 0)).await["replica"], "a");
+        let asked = server.metric("prefixd_route_prompt_tokens_total{kind=\"asked\"}").await;
+        assert_eq!(asked > Some(0.0), counts, "{path}");
+    }
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn the_first_request_finds_an_engine_that_has_a_host_name() {
+    let server = start(&[], &[]).await;
+    let stub = start_engine("m");
+    register(&server, engine("a", &format!("localhost:{}", stub.address.port())), &[]).await;
+    let answer = route(&server, &prompt("m", 0)).await;
+    assert_eq!(answer["replica"], "a", "{answer}");
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn an_engine_is_chosen_as_soon_as_its_registration_is_acknowledged() {
     let server = start(&[], &[]).await;
     let engines = ["m"; 5].map(start_engine);

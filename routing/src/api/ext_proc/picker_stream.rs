@@ -3,7 +3,6 @@
 use crate::Reason;
 use crate::api::ext_proc::channel::{Closed, Incoming, Outgoing};
 use crate::api::ext_proc::messages::{self, Part};
-use crate::api::recorder::{Phase, Recorder};
 use crate::engines::failures::Observer;
 use crate::engines::filter::Subset;
 use crate::engines::names::EngineNames;
@@ -12,9 +11,11 @@ use crate::request::parse::api_of_path;
 use crate::request::prompt::Api;
 use crate::request::sanitize::{Rules, Sanitizer};
 use crate::router::Router;
-use crate::router::request::{Frontend, NO_ENGINES, RouteRequest};
+use crate::router::recorder::{Phase, Recorder};
+use crate::router::request::{Given, NO_ENGINES, RouteRequest};
 use crate::router::route::Route;
 use crate::router::waiting::Client;
+use crate::router::wants::{LastResort, Patience, Wants};
 use bytes::Bytes;
 use prefixd_net::keys::ClientId;
 use prefixd_routing_protocols::ext_proc::processing_request::Request;
@@ -24,6 +25,9 @@ use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
+
+/// Longest wait in the queue. Envoy's routes time out after 15 s by default.
+const MAX_WAIT: Duration = Duration::from_secs(3);
 
 /// Limits the warning about missing headers to one.
 static MISSING_HEADERS: Once = Once::new();
@@ -296,12 +300,16 @@ impl PickerStream {
     }
 
     fn request(&self) -> RouteRequest<'_> {
+        // In the other modes, Envoy has a short timeout for each message.
+        let limit = if self.modes.request == BodySendMode::FullDuplexStreamed { MAX_WAIT } else { Duration::ZERO };
         RouteRequest {
-            frontend: Frontend::Picker {
-                began: &self.waits,
+            wants: Wants {
+                last_resort: LastResort::AnyPod,
+                patience: Patience { limit, began: Some(&self.waits), ..Patience::default() },
                 notes: self.recorder.wanted_notes(),
-                has_message_timeout: self.modes.request != BodySendMode::FullDuplexStreamed,
+                ..Wants::default()
             },
+            given: Given::default(),
             tenant: &self.tenant,
             body: &self.body,
             body_bytes: self.content_length,

@@ -2,9 +2,10 @@
 
 use crate::Reason;
 use crate::api::ext_proc::messages;
-use crate::api::recorder::{self, Phase, Recorder};
+use crate::api::request_record;
 use crate::journal::Journal;
 use crate::response::Form;
+use crate::router::recorder::{Phase, Recorder};
 use crate::router::route::Route;
 use crate::router::ticket::NO_RESPONSE;
 use axum::http::StatusCode;
@@ -15,8 +16,8 @@ impl Recorder {
     /// Starts a journal record for the request with these headers.
     pub(super) fn for_gateway(headers: &HttpHeaders, tenant: &Arc<str>, journal: &Arc<Journal>) -> Self {
         let mut head = messages::request_head(headers);
-        let id = recorder::request_id(&mut head.headers);
-        let mut recorder = Self::new(&head, &id, Arc::clone(journal));
+        let id = request_record::request_id(&mut head.headers);
+        let mut recorder = Self::of_head(&head, &id, Arc::clone(journal));
         recorder.record.tenant = Some(Arc::clone(tenant));
         recorder
     }

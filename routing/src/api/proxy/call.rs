@@ -13,8 +13,9 @@ use crate::engines::tenant::Tenant;
 use crate::request::parse::api_of_path;
 use crate::request::prompt::Api;
 use crate::request::sanitize::{Rules, Violation};
-use crate::router::request::{EngineIds, Frontend, RouteRequest, is_inference_path};
+use crate::router::request::{EngineIds, Given, RouteRequest, is_inference_path};
 use crate::router::waiting::{Client, Notes};
+use crate::router::wants::{LastResort, Patience, Wants};
 use axum::http::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING, VIA};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, Version};
@@ -242,7 +243,14 @@ impl Call {
     ) -> RouteRequest<'a> {
         let length = self.content_length();
         RouteRequest {
-            frontend: Frontend::Proxy(notes),
+            wants: Wants {
+                is_sent_by_node: true,
+                last_resort: LastResort::AnyEngine,
+                patience: Patience { limit: std::time::Duration::MAX, ..Patience::default() },
+                notes: Some(notes),
+                ..Wants::default()
+            },
+            given: Given::default(),
             tenant: &self.tenant.name,
             pool: self.pool.as_deref(),
             subset: None,

@@ -3,8 +3,8 @@
 use crate::Reason;
 use crate::admin::messages::AdminError;
 use crate::api::proxy::headers::REASON;
-use crate::api::recorder::Recorder;
 use crate::request::sanitize::Violation;
+use crate::router::recorder::Recorder;
 use axum::Json;
 use axum::http::header::{ALLOW, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};

@@ -3,9 +3,9 @@
 use crate::api::proxy::Worker;
 use crate::api::proxy::call::Call;
 use crate::api::proxy::protection::Protection;
-use crate::api::recorder::Recorder;
 use crate::engines::engine::Engine;
 use crate::engines::failures::{Blame, Observer};
+use crate::router::recorder::Recorder;
 use crate::router::request::EngineIds;
 use crate::router::route::Route;
 use prefixd_net::tls::ConnectionSlot;

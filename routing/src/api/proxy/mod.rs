@@ -46,8 +46,9 @@ mod websocket;
 pub use paths::InferencePaths;
 
 use crate::admin::EngineAdmin;
-use crate::api::recorder::{self, REQUEST_ID, Recorder};
+use crate::api::request_record::{self, REQUEST_ID};
 use crate::router::Router;
+use crate::router::recorder::Recorder;
 use axum::extract::Request;
 use axum::http::HeaderValue;
 use axum::http::header::{CONNECTION, ORIGIN};
@@ -136,7 +137,10 @@ impl Proxy {
         let router = &self.router;
         let work = router.work();
         let tenants = router.pools().tenants();
-        let prompts = tenants.iter().map(|tenant| tenant.ledger.lock().open_requests(router.index().now_us, 0).len());
+        let prompts = tenants
+            .iter()
+            .flat_map(|tenant| tenant.ledgers.each())
+            .map(|ledger| ledger.open_requests(router.index().now_us, |_| false).len());
         let engines = tenants.iter().flat_map(|tenant| tenant.inventory.engines());
         [
             ("requests in flight", router.metrics().proxy_in_flight.get() as f64),
@@ -183,8 +187,8 @@ impl Handler for WorkerHandler {
 async fn handle(worker: Arc<Worker>, request: Request, connection: ConnectionSlot) -> Response {
     let (mut head, body) = request.into_parts();
     let has_own_id = head.headers.contains_key(REQUEST_ID);
-    let id = recorder::request_id(&mut head.headers);
-    let mut recorder = Box::new(Recorder::new(&head, &id, Arc::clone(worker.proxy.router.journal())));
+    let id = request_record::request_id(&mut head.headers);
+    let mut recorder = Box::new(Recorder::of_head(&head, &id, Arc::clone(worker.proxy.router.journal())));
     let key = worker.proxy.key(&head.headers);
     recorder.record.key = key.as_ref().map(|key| Arc::clone(&key.name));
     let error_form = ErrorForm::of(split_tenant(&head.uri).1, &head.headers);

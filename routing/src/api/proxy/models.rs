@@ -10,7 +10,7 @@ use crate::engines::engine::Engine;
 use crate::engines::probe::{MAX_MODELS_BYTES, TIMEOUT};
 use crate::engines::tenant::Tenant;
 use crate::pick::Role;
-use crate::router::resolve::is_outranked;
+use crate::router::pool_choice::is_outranked;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::{ACCEPT_ENCODING, CONTENT_LENGTH, ETAG};

@@ -1,4 +1,4 @@
-//! The paths that the proxy forwards for inference. See docs/router/proxy-reference.md.
+//! The paths that the proxy forwards for inference. See docs/proxy-reference.md.
 
 use crate::api::proxy::error::ProxyError;
 use crate::engines::responses::is_plain_segment;

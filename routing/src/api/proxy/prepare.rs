@@ -3,7 +3,7 @@
 
 use crate::api::proxy::call::Call;
 use crate::api::proxy::step::Step;
-use crate::api::recorder::REQUEST_ID;
+use crate::api::request_record::REQUEST_ID;
 use crate::engines::engine::Engine;
 use crate::engines::pool::Replica;
 use crate::engines::responses::tagged_id;

@@ -1,4 +1,4 @@
-//! Sends a request whose engine should pull blocks from a peer. See docs/router/offload-caches.md.
+//! Sends a request whose engine should pull blocks from a peer. See docs/offload-caches.md.
 //!
 //! A response doesn't show whether its request waits in a queue, waits for blocks, or is being answered without a
 //! stream. The deadline of a pull therefore runs only while the engine's metrics show a blocked request.

@@ -1,4 +1,4 @@
-//! Runs a request in two steps on separate engines. See docs/router/separate-prefill.md.
+//! Runs a request in two steps on separate engines. See docs/contributing/proxy-design.md.
 //!
 //! vLLM's prefill engine receives the request with a limit of one token, and returns the location of the computed
 //! blocks. The decode engine receives the request with that location, and reads the blocks. The prefill engine frees

@@ -8,7 +8,7 @@ use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::headers;
 use crate::api::proxy::prepare::request_to;
 use crate::api::proxy::step::{Step, StepError};
-use crate::api::recorder::REQUEST_ID;
+use crate::api::request_record::REQUEST_ID;
 use crate::request::body::RequestBody;
 use crate::request::sanitize::{Rules, Sanitizer};
 use crate::router::waiting::LikelyRejection;

@@ -1,6 +1,7 @@
 //! The periodic probe of an engine that the node contacts: when it is due, and which pages it reads.
 
-use crate::engines::engine::{Engine, MODELS_INTERVAL};
+use crate::engines::engine::Engine;
+use crate::engines::engine::models::MODELS_INTERVAL;
 use crate::engines::probe::{Probe, TIMEOUT};
 use crate::engines::service::Service;
 use crate::hit_counts::HitCounts;

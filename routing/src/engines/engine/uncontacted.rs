@@ -3,6 +3,7 @@
 
 use crate::engines::engine::{Engine, State};
 use crate::engines::health::{Condition, Health};
+use crate::hit_counts::HitCounts;
 use prefixd_index::delta::Heartbeat;
 use prefixd_index::engine::Registration;
 use prefixd_kinds::Kind;
@@ -10,6 +11,7 @@ use prefixd_kinds::metrics::MAX_RANKS;
 use prefixd_kinds::models::ServedModel;
 use prefixd_kinds::reading::EngineReading;
 use prefixd_net::BaseUrl;
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,15 +21,35 @@ use tokio::time::Instant;
 const READING_LIMIT_US: u64 = 10_000_000;
 /// Age from which the heartbeat of one sidecar yields to that of another.
 const HEARTBEAT_LIMIT_US: u64 = 3_000_000;
+/// Number of the latest readings that are recognized if they arrive again.
+const KNOWN_READINGS: usize = 32;
 
 /// What heartbeats have said of an engine.
 #[derive(Debug, Default)]
 pub(super) struct Stated {
     pub(super) ranks: Range<u32>,
     context_tokens: Option<u64>,
-    reading_number: Option<u64>,
+    /// The newest first.
+    reading_numbers: VecDeque<u64>,
     /// Cluster time of the latest reading, while that counts.
     read_us: Option<u64>,
+    /// The increase of the cache counters that [`Engine::take_stated_hits`] hasn't returned.
+    hits: HitCounts,
+}
+
+impl Stated {
+    /// Remembers the number of a reading, and returns true if it is new.
+    ///
+    /// A sidecar repeats a slow call on another node. When the slow node passes its heartbeat on, later readings may
+    /// have arrived, and the engine's counters would seem to fall.
+    fn add_reading(&mut self, number: u64) -> bool {
+        if self.reading_numbers.contains(&number) {
+            return false;
+        }
+        self.reading_numbers.truncate(KNOWN_READINGS - 1);
+        self.reading_numbers.push_front(number);
+        true
+    }
 }
 
 impl Engine {
@@ -51,12 +73,12 @@ impl Engine {
         let mut recent = heartbeats.iter().filter(|heartbeat| now_us < heartbeat.at_us + HEARTBEAT_LIMIT_US);
         let latest = recent.find_map(|heartbeat| Some((prefixd_proto::engines::reading(heartbeat)?, heartbeat.at_us)));
         if let Some((message, at_us)) = latest
-            && self.state.lock().stated.reading_number.replace(message.number) != Some(message.number)
+            && self.state.lock().stated.add_reading(message.number)
         {
             let read_us = at_us.saturating_sub(message.age_ms.saturating_mul(1_000));
             self.state.lock().stated.read_us = Some(read_us);
-            // The index service counts the cache hits of heartbeats.
-            self.record_reading(EngineReading::from_message(&message, read_us as f64 / 1e6), read_us);
+            let hits = self.record_reading(EngineReading::from_message(&message, read_us as f64 / 1e6), read_us);
+            self.state.lock().stated.hits += hits;
         }
         self.update(|state| {
             if state.stated.read_us.take_if(|read_us| now_us >= *read_us + READING_LIMIT_US).is_some() {
@@ -64,6 +86,11 @@ impl Engine {
                 state.load.forget_metrics();
             }
         });
+    }
+
+    /// Returns the cache hits that heartbeats have stated since the last call.
+    pub(crate) fn take_stated_hits(&self) -> HitCounts {
+        std::mem::take(&mut self.state.lock().stated.hits)
     }
 
     /// Takes the kind and the models from the engine's registrations, and the rest from its latest heartbeat.
@@ -149,6 +176,21 @@ mod tests {
         let engine = Engine::uncontacted("a".into(), None);
         engine.describe(&[], Some(&Heartbeat { other_names: vec!["chat".into()], ..Heartbeat::default() }));
         assert_eq!(engine.model_names().unwrap(), ["chat"]);
+    }
+
+    #[test]
+    fn a_late_copy_of_a_heartbeat_does_not_replace_a_later_reading() {
+        use prefixd_proto::engine::{EngineReading, HeartbeatRequest};
+
+        let engine = Engine::uncontacted("a".into(), None);
+        let latest_read_us = |number, at_us| {
+            let reading = Some(EngineReading { number, ..Default::default() });
+            let request = HeartbeatRequest { reading, ..Default::default() };
+            engine.read_heartbeats(&[prefixd_proto::engines::heartbeat(&request, at_us).1], at_us);
+            engine.state.lock().stated.read_us.unwrap()
+        };
+        let arrivals = [(7, 10), (7, 20), (3, 30), (7, 40), (3, 50), (5, 60)];
+        assert_eq!(arrivals.map(|(number, at_us)| latest_read_us(number, at_us)), [10, 10, 30, 30, 30, 60]);
     }
 
     #[test]

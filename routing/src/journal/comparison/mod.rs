@@ -1,4 +1,4 @@
-//! Compares prefixd's routing with a simple policy on live traffic. See docs/router/measure-the-gain.md.
+//! Compares prefixd's routing with a simple policy on live traffic. See docs/measure-the-gain.md.
 //!
 //! No node coordinates a comparison. Its `plan` is part of the live state, and every node receives all records. Each
 //! node therefore switches policies, adds up the `measures`, watches for `harm` and writes the `report` by itself.

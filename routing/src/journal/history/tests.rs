@@ -56,6 +56,7 @@ impl Site {
             chosen_tokens: cached,
             best_tokens: cached,
             best_candidate_tokens: cached,
+            unreported_tokens: 0,
             tokenized: Arc::default(),
         };
         change(&mut evidence);

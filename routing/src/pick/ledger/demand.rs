@@ -1,4 +1,4 @@
-//! The number of replicas that a pool needs for its current traffic. See docs/router/queue-requests.md.
+//! The number of replicas that a pool needs for its current traffic. See docs/queue-requests.md.
 
 use crate::pick::capacity::Capacity;
 use crate::pick::ledger::{Ledger, PoolWork};

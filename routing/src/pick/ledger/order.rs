@@ -35,7 +35,7 @@ impl Ledger {
             }
         }
         let prefill_seconds = f64::from(tokens) * self.typical_token_time(now_us, pool) / 1e6;
-        let pool_size = self.replicas.values().filter(|replica| replica.pool == pool).count().max(1);
+        let pool_size = self.pool(pool).size.max(1);
         let short_requests_per_second = self.pool(pool).short_requests.rate(now_us);
         let mean_short_tokens = self.pool(pool).short_tokens.rate(now_us) / short_requests_per_second;
         let expected_requests = prefill_seconds * short_requests_per_second / pool_size as f64;

@@ -21,9 +21,9 @@ pub struct OpenRequest {
 }
 
 impl Ledger {
-    /// The requests with an unfinished prefill and the requests that this node tracks, oldest first. `origin`
-    /// identifies this node, which can publish the end of its own requests only.
-    pub fn open_requests(&self, now_us: u64, origin: u64) -> Vec<OpenRequest> {
+    /// The requests with an unfinished prefill and the requests that this node tracks, oldest first. `is_own`
+    /// is true for the requests whose end this node can publish.
+    pub fn open_requests(&self, now_us: u64, is_own: impl Fn(RequestId) -> bool) -> Vec<OpenRequest> {
         let mut open = HashMap::new();
         for queued in self.replicas.values().flat_map(ReplicaWork::queue) {
             let id = queued.id();
@@ -33,11 +33,11 @@ impl Ledger {
             }
             let assignment = queued.assignment.clone();
             let age_us = now_us.saturating_sub(queued.sent_us);
-            let is_tracked = id.origin == origin && state == State::Tracked;
+            let is_tracked = is_own(id) && state == State::Tracked;
             open.insert(id, OpenRequest { assignment, age_us, is_tracked });
         }
         for (id, entry) in &self.requests {
-            if id.origin == origin && entry.state == State::Tracked && !open.contains_key(id) {
+            if is_own(*id) && entry.state == State::Tracked && !open.contains_key(id) {
                 let assignment = assignment_after_prefill(*id, entry);
                 let age_us = now_us.saturating_sub(entry.sent_us);
                 open.insert(*id, OpenRequest { assignment, age_us, is_tracked: true });

@@ -17,7 +17,7 @@ impl Site {
 
     /// The engines that a gateway gets for its fallback.
     fn listed(&self) -> String {
-        Vec::from_iter(self.router.engines_of_model("t", None, "m").iter().map(|one| &*one.id)).join(" ")
+        Vec::from_iter(self.router.engines_of_model("t", None, "m").replicas.iter().map(|one| &*one.id)).join(" ")
     }
 }
 
@@ -146,7 +146,7 @@ async fn the_only_engine_with_an_adapter_serves_it_while_its_sidecar_restarts() 
     site.leave("b");
     assert_eq!(site.chosen().await, "a");
     assert_eq!(&*site.route(&json!({"model": "sql", "prompt": "hi"})).await.replica.id, "b");
-    assert_eq!(site.router.engines_of_model("t", None, "sql").len(), 1);
+    assert_eq!(site.router.engines_of_model("t", None, "sql").replicas.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]

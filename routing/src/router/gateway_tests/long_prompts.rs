@@ -9,14 +9,14 @@ impl Site {
         let body = body.to_string().into();
         let request = ChooseRequest { tenant_id: "t".into(), request_id, body, ..Default::default() };
         let api = ChooseApi::new(Arc::clone(&self.router));
-        api.choose(&request, false, Instant::now() + 60 * SECOND).await.response
+        api.choose(request, false, Instant::now() + 60 * SECOND).await.response
     }
 }
 
 #[tokio::test]
 async fn a_repeated_call_takes_the_tokens_of_the_first_node() {
     let site = Site::with_tokenizer();
-    let peer = Site::with_engines(&["a", "b"]);
+    let peer = Site::with_tokenizer();
     site.publish_to(&peer);
     // The subscription has begun once the other tasks wait.
     tokio::time::pause();
@@ -30,6 +30,8 @@ async fn a_repeated_call_takes_the_tokens_of_the_first_node() {
         peer.choose(7, &chat).await
     };
     let both = tokio::time::timeout(60 * SECOND, futures::future::join(site.choose(7, &chat), repeat));
+    // The peer has no room to tokenize the prompt by itself.
+    let _slots = Vec::from_iter(std::iter::from_fn(|| peer.router.tokenizer().workers().admit("t")));
     let (first, second) = both.await.unwrap();
     assert_eq!((first.prompt_tokens, second.prompt_tokens), (22_002, 22_002));
 }

@@ -80,6 +80,26 @@ async fn requests_that_their_gateways_give_up_show_a_stall() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_requests_of_a_gateway_that_has_died_show_no_stall() {
+    let (site, _) = Site::with_sidecars().await;
+    for _ in 0..3 {
+        let mut ticket = site.send("b", 100, true).await;
+        sleep(SECOND).await;
+        ticket.cancel();
+    }
+    site.assert_no_stall_for(10).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_only_a_stalled_engine_may_serve_does_not_postpone_its_trial() {
+    let (site, _) = Site::with_sidecars().await;
+    let _tickets = [site.send("b", 100, true).await, site.send("b", 100, true).await];
+    assert_eq!(site.stalled_after(4).await, "b");
+    let _during_the_pause = site.send("b", 100, true).await;
+    assert_eq!(site.stalled_after(10).await, "");
+}
+
+#[tokio::test(start_paused = true)]
 async fn long_prefills_and_long_answers_are_no_stall() {
     let (site, _) = Site::with_sidecars().await;
     let _tickets = [site.send("b", 100, false).await, site.send("b", 100, false).await];

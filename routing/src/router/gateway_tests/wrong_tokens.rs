@@ -54,6 +54,7 @@ impl Site {
         if reports_progress {
             self.router.ticket(&mut route, None, Observer::Gateway).complete();
         }
+        tokio::task::yield_now().await;
         self.cache(cached);
     }
 
@@ -66,10 +67,14 @@ impl Site {
 
     /// What a dry run predicts for `b`: the cached tokens, and whether that is exact.
     async fn predicted(&self, chat: &Chat) -> (u32, bool) {
+        let route = self.dry_run(chat).await;
+        (route.cached_tokens, !route.is_estimate)
+    }
+
+    async fn dry_run(&self, chat: &Chat) -> Route {
         let (body, allowed) = (self.body(&chat.body()), ["b".to_owned()]);
         let names = EngineNames { excluded: &[], allowed: &allowed };
-        let route = self.router.route(&RouteRequest { is_dry_run: true, ..request("t", &body, &names) }).await.unwrap();
-        (route.cached_tokens, !route.is_estimate)
+        self.router.route(&RouteRequest { is_dry_run: true, ..request("t", &body, &names) }).await.unwrap()
     }
 }
 
@@ -78,6 +83,25 @@ async fn pass(seconds: u32) {
     tokio::time::pause();
     sleep(seconds * SECOND).await;
     tokio::time::resume();
+}
+
+#[tokio::test]
+async fn blocks_that_appear_a_little_late_confirm_the_tokens_on_all_nodes() {
+    let (mut site, mut peer) = (Site::with_tokenizer(), Site::with_tokenizer());
+    site.publish_to(&peer);
+    let chat = Chat::new(3);
+    site.answer(&chat, &[], false).await;
+    pass(1).await;
+    // The engine first reports another prompt.
+    site.cache(&tokens(1));
+    pass(2).await;
+    assert!(!site.dry_run(&Chat::new(4)).await.is_exact(), "exact without evidence");
+    site.cache(&chat.tokens());
+    peer.cache(&chat.tokens());
+    pass(3).await;
+    for node in [site, peer] {
+        assert!(node.dry_run(&Chat::new(4)).await.is_exact());
+    }
 }
 
 #[tokio::test]
@@ -163,5 +187,48 @@ async fn a_prompt_that_is_never_computed_leaves_the_index_in_use() {
         assert_eq!(site.predicted(&Chat::new(5)).await, (64, true), "cancelled: {is_cancelled}");
         site.cache(&[]);
         assert_eq!(site.predicted(&first).await, (0, true), "cancelled: {is_cancelled}");
+    }
+}
+
+#[tokio::test]
+async fn all_nodes_call_answers_exact_only_while_the_index_confirms_the_tokens() {
+    let (mut site, peer) = (Site::with_tokenizer(), Site::with_tokenizer());
+    site.publish_to(&peer);
+    let is_exact = async |site: &Site| {
+        let (here, there) = (site.dry_run(&Chat::new(99)).await, peer.dry_run(&Chat::new(99)).await);
+        assert_eq!(here.is_exact(), there.is_exact());
+        here.is_exact()
+    };
+    let greeting = Chat(vec![vec![0; 64], vec![1]]);
+    site.answer(&greeting, &greeting.tokens(), true).await;
+    pass(2).await;
+    assert!(!is_exact(&site).await, "only the system prompt has matched");
+    site.answer(&Chat::new(3), &Chat::new(3).tokens(), true).await;
+    pass(2).await;
+    assert!(is_exact(&site).await);
+
+    let mut route = site.route_in("t", &Chat::new(4).body(), &[], &["b"]).await.unwrap();
+    site.router.ticket(&mut route, None, Observer::Gateway).complete();
+    pass(130).await;
+    assert!(is_exact(&site).await, "an engine that reports nothing refutes nothing");
+    for word in 5..15 {
+        assert_eq!(site.router.differing_tokens().len(), usize::from(word >= 13));
+        site.answer(&Chat::new(word), &Chat::new(word).other_tokens(), true).await;
+        pass(7).await;
+        assert!(!is_exact(&site).await);
+    }
+    assert_eq!(peer.router.differing_tokens().len(), 1);
+    pass(600).await;
+    assert!(site.router.differing_tokens().is_empty() && !is_exact(&site).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_prediction_for_an_engine_without_resume_points_is_never_exact() {
+    let mut site = Site::new(false);
+    let sidecar = site.start_sidecar("a");
+    for ignores_resume_points in [false, true] {
+        sidecar.request.lock().ignores_resume_points = ignores_resume_points;
+        sleep(2 * SECOND).await;
+        assert_eq!(site.route(&completion(1)).await.is_exact(), !ignores_resume_points);
     }
 }

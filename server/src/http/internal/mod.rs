@@ -2,7 +2,7 @@
 //!
 //! - An external controller reads a summary of the index with GET /snapshot, replaces the policies with
 //!   POST or PUT /policy, and runs a self-test with POST /probe. These calls go to the audit log.
-//! - The overview page calls GET /overview, GET /requests/ID and POST /explain, which explains the answer to a lookup.
+//! - The overview page calls GET /overview, GET /requests?id=ID and POST /explain, which explains the answer to a lookup.
 //!
 //! The token of a call is checked first, even before its method. The static files of the page need no token.
 
@@ -20,7 +20,7 @@ use crate::metrics::auth::InternalPath;
 use crate::overview::Window;
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{Path, Request, State};
+use axum::extract::{Request, State};
 use axum::http::header::{ALLOW, AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -80,7 +80,7 @@ pub fn routes(
         .route("/probe", any(|state, request| audited(state, request, InternalPath::Probe, run_probe)))
         .route("/explain", any(explain_lookup))
         .route("/overview", any(get_overview))
-        .route("/requests/{id}", any(get_routed_request))
+        .route("/requests", any(get_routed_request))
         .merge(page::overview_routes(Arc::clone(&loaded)))
         .with_state(InternalState {
             loaded,
@@ -211,14 +211,12 @@ async fn get_overview(State(state): State<InternalState>, request: Request) -> R
 }
 
 /// Returns the record of a routed request from the journal that the [extension](crate::extension) keeps.
-async fn get_routed_request(
-    State(state): State<InternalState>,
-    Path(id): Path<String>,
-    request: Request,
-) -> Result<Response, ErrorResponse> {
+async fn get_routed_request(State(state): State<InternalState>, request: Request) -> Result<Response, ErrorResponse> {
     state.authorize(request.headers(), InternalPath::Overview).await?;
     check_method(&request, &[Method::GET])?;
-    let find = move || state.loaded.get()?.extension.as_ref()?.read_journal(Some(&id)).ok();
+    let query = form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes());
+    let id = query.into_owned().find(|(name, _)| name == "id").ok_or_else(|| bad_request("the query has no id"))?.1;
+    let find = move || state.loaded.get()?.chooser.as_ref()?.read_journal(Some(&id)).ok();
     let Some(document) = tokio::task::spawn_blocking(find).await.map_err(internal_error)? else {
         let reason = "the request is not among the latest or the slowest; see the access log";
         return Err(ErrorResponse::new(StatusCode::NOT_FOUND, reason));

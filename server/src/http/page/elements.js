@@ -9,8 +9,8 @@ export function element(tag, properties, ...children) {
   return created;
 }
 
-/** Nodes of a text in which commands are between backticks. */
-export const prose = (text) => text.split("`").map((part, i) => (i % 2 ? element("code", {}, part) : part));
+/** Nodes of a text in which commands are between backticks. Other backticks belong to names, and stay. */
+export const prose = (text) => text.split(/`((?:prefixd|df) [^`]*)`/).map((part, i) => (i % 2 ? element("code", {}, part) : part));
 
 export const known = (value, format) => (value === null || value === undefined ? "–" : format(value));
 export const percent = (fraction) => `${Math.round(fraction * 100)}%`;

@@ -114,7 +114,7 @@ function showTokens(traffic, rates) {
   const { interval_s, asked, matched } = traffic;
   update("share", figure(known(rates.measured, percent)), note(measuredSource(rates, traffic.engines_queried)));
   const all = total(asked);
-  update("traffic", figure(known(rates.predicted, percent)), note(all ? `Of ${compact.format(all)} prompt tokens` : "No lookups"));
+  update("traffic", figure(known(rates.predicted, percent)), note(all ? `${rates.is_estimated ? "An estimate, of" : "Of"} ${compact.format(all)} prompt tokens` : "No lookups"));
   // The last interval isn't over, and would look like a drop in traffic.
   const perSecond = (counts) => [...counts.slice(0, -1).map((count) => count / interval_s), null];
   draw(tokenChart, interval_s, perSecond(asked), perSecond(matched));
@@ -128,10 +128,11 @@ function showCounts(id, reasons) {
   return all;
 }
 
-function showReasons({ lookups, without_hint, reason_codes }) {
+function showReasons({ lookups, without_hint, reason_codes }, nodes) {
   const misses = showCounts("reasons", without_hint);
   $("misses-share").textContent = lookups ? percent(misses / lookups) : "–";
-  update("misses-summary", lookups ? `${compact.format(misses)} of ${plural(lookups, "lookup")} in the last hour` : "No lookups in the last hour");
+  const summary = lookups ? `${compact.format(misses)} of ${plural(lookups, "lookup")} in the last hour` : "No lookups in the last hour";
+  update("misses-summary", summary + (nodes.every((node) => node.usage) ? "" : ", on the nodes that answer"));
   $("codes").hidden = !showCounts("reason-codes", reason_codes);
 }
 
@@ -143,7 +144,7 @@ export function showIndex(overview) {
   $("quotas-card").hidden = !overview.quotas.length;
   fill($("quotas"), QUOTA_COLUMNS, overview.quotas);
   // An extension shows the hits of its own requests.
-  $("lookups").hidden = !overview.has_lookups && (overview.has_extension || !overview.traffic.engines_queried);
+  $("lookups").hidden = !overview.has_lookups && (overview.latest?.length > 0 || !overview.traffic.engines_queried);
   showTokens(overview.traffic, overview.hit_rates);
-  showReasons(overview.traffic);
+  showReasons(overview.traffic, overview.nodes);
 }

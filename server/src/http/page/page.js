@@ -29,6 +29,8 @@ let overview;
 let receivedAt;
 /** The module with the part of the node's extension, once it is loaded. */
 let extension;
+/** True if that module didn't load. */
+let hasExtensionFailed = false;
 let showsAll = false;
 let sorting = { column: null, direction: 1 };
 /** Counts the changes of Explain's question, so that a late answer to an earlier question is dropped. */
@@ -133,7 +135,7 @@ function showSummary({ level, title, summary, next_step: step }, furtherFindings
   // Screen readers announce each change of these texts.
   const texts = { title, summary, "next-step": step };
   for (const [id, text] of Object.entries(texts)) {
-    if ($(id).textContent !== text.replaceAll("`", "")) $(id).replaceChildren(...prose(text));
+    update(id, ...prose(text));
   }
   document.title = `${title} – prefixd`;
 }
@@ -151,8 +153,7 @@ function showScopes(engines) {
 }
 
 /** Without a tokenizer, only token ids can be explained. */
-function showInputKinds({ has_extension, has_tokenizers }) {
-  const canTokenize = has_extension || has_tokenizers;
+function showInputKinds({ can_tokenize: canTokenize }) {
   for (const option of $("kind").options) option.disabled = !canTokenize && option.value !== "tokens";
   if (canTokenize) return;
   $("kind").value = "tokens";
@@ -203,25 +204,33 @@ function askForToken(error) {
 }
 
 function showFailure(error) {
-  const [level, title] = error.status ? ["not_ready", "This node is not ready"] : ["writes_down", "No answer from this node"];
+  const refusal = error.status === 403 ? "This node refuses the page" : "This node is not ready";
+  const [level, title] = error.status ? ["not_ready", refusal] : ["writes_down", "No answer from this node"];
   const summary = error.status ? error.message : "Is the node running, and can this browser reach it?";
   showSummary({ level, title, summary, next_step: overview ? `The figures below are stale, and date from ${clock(receivedAt)}.` : "" });
   $("overview").classList.add("stale");
+}
+
+/** A browser never requests a module again that has failed, so a second attempt reloads the page. */
+async function loadExtension() {
+  if (hasExtensionFailed) return location.reload();
+  const loaded = await import("./extension/page.js").catch((error) => {
+    hasExtensionFailed = true;
+    throw Object.assign(error, { status: 503, message: "A part of the page didn't load. The page tries again." });
+  });
+  loaded.connect(call, refresh);
+  extension = loaded;
 }
 
 async function refresh() {
   clearTimeout(refresh.timer);
   try {
     const received = await call(`overview${extension?.query() ?? ""}`);
-    // An upgrade in place may have removed the extension.
-    if (extension && !received.has_extension) return location.reload();
-    if (received.has_extension && !extension) {
-      extension = await import("./extension/page.js");
-      extension.connect(call, refresh);
-    }
+    if (received.has_extension && !extension) await loadExtension();
     show(received);
   } catch (error) {
-    if (error.status === 401 || error.status === 403) return askForToken(error);
+    // Without a token, 403 comes from a port that has none, and refuses the page's address.
+    if (error.status === 401 || (error.status === 403 && sessionStorage.getItem("token") !== null)) return askForToken(error);
     showFailure(error);
   }
   $("sign-out").hidden = sessionStorage.getItem("token") === null;
@@ -242,6 +251,7 @@ const MATCH_COLUMNS = [
 
 function parseTokenIds(text) {
   const items = text.split(/[\s,[\]]+/).filter(Boolean);
+  if (!items.length) throw new Error("Enter at least one token id, such as 9906, 11, 1917.");
   const invalid = items.find((item) => !/^\d+$/.test(item) || Number(item) > MAX_TOKEN_ID);
   if (invalid === undefined) return items.map(Number);
   throw new Error(`"${invalid}" is no token id. Enter whole numbers from 0 to ${whole(MAX_TOKEN_ID)}, separated by commas or spaces.`);

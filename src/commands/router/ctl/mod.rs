@@ -17,7 +17,7 @@ pub(crate) async fn tip(node: &mut AdminClient<Channel>, status: &StatusResponse
     let mut tip = format!("{}: {}.", advice.finding, advice.remedy);
     let has_unknown_cause = summary.causes.iter().any(|row| row.cause == Cause::Unknown);
     if has_unknown_cause && status.engines.as_ref().is_some_and(|engines| engines.events_off > 0) {
-        tip += " To enable KV cache events, see docs/router/connect-engines.md.";
+        tip += " To enable KV cache events, see docs/connect-engines.md.";
     }
     Some(tip)
 }

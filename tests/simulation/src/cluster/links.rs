@@ -7,6 +7,7 @@ use prefixd_net::BoxError;
 use prefixd_net::links::{Frames, Links, Members, Transport};
 use prefixd_routing::router::Router;
 use std::sync::Arc;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -15,6 +16,7 @@ pub(super) struct Member {
     pub(super) router: Arc<Router>,
     pub(super) links: Arc<Links>,
     pub(super) stop: CancellationToken,
+    pub(super) is_isolated: watch::Sender<bool>,
 }
 
 /// The connections of one node.
@@ -34,12 +36,20 @@ impl Transport for Connections {
     }
 
     async fn subscribe(&self, member: u64, requests: Frames) -> Result<Frames, BoxError> {
-        let Member { router, links, stop } = &self.members[member as usize];
-        if stop.is_cancelled() {
-            return Err("has stopped".into());
+        let Member { router, links, stop, is_isolated } = &self.members[member as usize];
+        let [mut own, mut other] = [&self.members[self.own].is_isolated, is_isolated].map(watch::Sender::subscribe);
+        if stop.is_cancelled() || *own.borrow() || *other.borrow() {
+            return Err("can't be reached".into());
         }
+        let cut = async move {
+            tokio::select! {
+                biased;
+                _ = own.wait_for(|is_isolated| *is_isolated) => {}
+                _ = other.wait_for(|is_isolated| *is_isolated) => {}
+            }
+        };
         let updates = links.serve(&**router.live(), delayed(requests));
-        Ok(delayed(updates.take_until(stop.clone().cancelled_owned()).boxed()))
+        Ok(delayed(updates.take_until(stop.clone().cancelled_owned()).boxed()).take_until(cut).boxed())
     }
 }
 

@@ -19,6 +19,7 @@ use prefixd_net::failures::Failures;
 use prefixd_net::keys::{ClientId, Key, Right};
 use prefixd_routing::MemoryLimits;
 use prefixd_routing::admin::{AskPeers, EngineAdmin};
+use prefixd_routing::api::choose::ChooseApi;
 use prefixd_routing::api::proxy::{InferencePaths, Proxy, ProxyConfig};
 use prefixd_routing::engines::config::{DefinedPools, EngineConfig};
 use prefixd_routing::engines::networks::Networks;
@@ -32,7 +33,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 /// Time from the crash of an engine to its next start.
@@ -62,12 +63,16 @@ pub struct Node {
     pub addr: SocketAddr,
     /// The proxy.
     pub proxy: Proxy,
+    /// Answers gateways.
+    pub choose: Arc<ChooseApi>,
     /// Its router.
     pub router: Arc<Router>,
     /// Adds, drains and removes engines on all nodes.
     pub admin: Arc<EngineAdmin>,
     /// Cancel it to break the node's connections to its clients and peers for good.
     pub stop: CancellationToken,
+    /// While it is true, the node has no connections to its peers. The frames on their way are lost.
+    pub is_isolated: watch::Sender<bool>,
 }
 
 impl Cluster {
@@ -114,8 +119,12 @@ impl Cluster {
     /// Starts all nodes, and waits until they are ready. `pools` is the value of `--engines`.
     pub async fn start_nodes(&self, count: u8, pools: &DefinedPools, admission: &AdmissionConfig) -> Vec<Node> {
         let nodes: Vec<Node> = (0..count).map(|number| self.node(number, pools, admission)).collect();
-        let member =
-            |node: &Node| Member { router: Arc::clone(&node.router), links: Arc::default(), stop: node.stop.clone() };
+        let member = |node: &Node| Member {
+            router: Arc::clone(&node.router),
+            links: Arc::default(),
+            stop: node.stop.clone(),
+            is_isolated: node.is_isolated.clone(),
+        };
         let members: Arc<[Member]> = nodes.iter().map(member).collect();
         for (own, node) in nodes.iter().enumerate() {
             let connections = Connections { own, members: Arc::clone(&members) };
@@ -179,9 +188,11 @@ impl Cluster {
         Node {
             addr: SocketAddr::from(([10, 255, 0, number], 8000)),
             proxy,
+            choose: Arc::new(ChooseApi::new(Arc::clone(&router))),
             router,
             admin,
             stop: CancellationToken::new(),
+            is_isolated: watch::Sender::new(false),
         }
     }
 }

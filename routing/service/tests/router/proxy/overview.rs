@@ -36,7 +36,7 @@ async fn has_requests_keys_and_events() {
     assert!(shown.index.engines.iter().any(|row| row.engine.as_deref() == shown.latest[0].record.engine.as_deref()));
     assert_eq!(shown.index.engines.iter().filter(|row| row.problem.is_some()).count(), 1);
     assert_eq!(shown.index.events.iter().filter(|event| event.text.ends_with("is the leader.")).count(), 1);
-    assert_eq!(site.server.internal("GET", "/requests/other", "").await.0, 404);
+    assert_eq!(site.server.internal("GET", "/requests?id=other", "").await.0, 404);
 
     let name = site.engines[0].to_string();
     let (_, public) = site.server.get("/").await;
@@ -51,7 +51,7 @@ async fn a_request_needs_a_controller_token() {
     let controller = files.write("controller", "secret\n");
     let server = start_node(&[("policy_token_file", &policy), ("controller_token_file", &controller)]).await;
     for (token, status) in [("wrong", 401), ("for-policies", 403), ("secret", 404)] {
-        assert_eq!(server.status_with_token("GET", "/requests/a", token, "").await, status);
+        assert_eq!(server.status_with_token("GET", "/requests?id=a", token, "").await, status);
     }
 }
 
@@ -92,4 +92,38 @@ async fn the_page_opens_a_request_and_shows_its_names_as_text() {
     browser.wait_for(&shows("requests", "refused")).await;
     assert_eq!(browser.value("document.getElementById('requests').tBodies[0].rows.length").await, 1);
     assert_readable(&mut browser).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium (Debian package chromium)"]
+async fn the_page_explains_its_own_failures() {
+    let mut browser = Browser::start().await;
+    let site = site_after_a_failure().await;
+    let url = format!("http://{}/", site.server.bound.internal);
+    let shows = |id: &str, text: &str| format!("document.getElementById({id:?}).innerText.includes({text:?})");
+    browser.call("Network.enable", json!({})).await;
+    browser.call("Network.setBlockedURLs", json!({"urls": ["*sections.html"]})).await;
+    browser.open(&url).await;
+    browser.wait_for(&shows("summary", "didn't load")).await;
+    browser.call("Network.setBlockedURLs", json!({"urls": []})).await;
+    browser.wait_for(&shows("cached", "64%")).await;
+
+    for (id, message) in [("..", "not among the latest"), (" ", "Enter the id")] {
+        browser.value("document.getElementById('request-id').select()").await;
+        browser.enter(id).await;
+        browser.press("Enter").await;
+        browser.wait_for(&shows("find-error", message)).await;
+    }
+    let explain = "const $ = (id) => document.getElementById(id); $('kind').value = 'tokens'; $('prompt').value = '[]';
+        $('explain').dispatchEvent(new Event('submit'))";
+    browser.value(explain).await;
+    browser.wait_for("document.getElementById('answer').textContent.includes('at least one token id')").await;
+    let prose = "import('./elements.js').then(({prose}) => prose('a`b`c: `prefixd top`').map((part) => part.outerHTML ?? part).join(''))";
+    assert_eq!(browser.value(prose).await, "a`b`c: <code>prefixd top</code>");
+
+    // A reverse proxy passes on a name that the port refuses.
+    let refuse = "window.fetch = async () => new Response('must be called by its IP address', {status: 403}); true";
+    browser.value(refuse).await;
+    browser.wait_for(&shows("summary", "its IP address")).await;
+    assert_eq!(browser.value("document.getElementById('sign-in').hidden").await, true);
 }

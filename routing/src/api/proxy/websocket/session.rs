@@ -6,13 +6,14 @@ use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::step::HEALTH_INTERVAL;
 use crate::api::proxy::websocket::socket::{self, Receiver, Sender};
 use crate::api::proxy::websocket::turn::{self, Turn};
-use crate::api::recorder::{REQUEST_ID, Recorder};
+use crate::api::request_record::REQUEST_ID;
 use crate::engines::health::Silence;
 use crate::engines::service::Service;
 use crate::request::memory::{Part, ReservedBytes};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::Api;
 use crate::request::sanitize::Sanitizer;
+use crate::router::recorder::Recorder;
 use crate::router::route::Route;
 use crate::router::ticket::Ticket;
 use axum::http::request::Parts;
@@ -331,7 +332,7 @@ impl Session {
     fn recorder_of_turn(&self, number: u64) -> Recorder {
         let journal = Arc::clone(self.exchange.worker.proxy.router.journal());
         let handshake = &self.exchange.recorder.record;
-        let mut recorder = Recorder::new(&self.head, &self.head.headers[REQUEST_ID], journal);
+        let mut recorder = Recorder::of_head(&self.head, &self.head.headers[REQUEST_ID], journal);
         recorder.record.id = format!("{}.{number}", handshake.id);
         recorder.record.key = handshake.key.clone();
         recorder.record.tenant = handshake.tenant.clone();

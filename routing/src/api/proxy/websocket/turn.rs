@@ -3,10 +3,10 @@
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::upload::Received;
-use crate::api::recorder::{Phase, Recorder};
 use crate::engines::filter::Subset;
 use crate::request::prompt::Api;
 use crate::response::{Ending, Form, usage};
+use crate::router::recorder::{Phase, Recorder};
 use crate::router::request::{EngineIds, RouteRequest};
 use crate::router::route::Route;
 use axum::http::StatusCode;

@@ -3,28 +3,21 @@
 
 use crate::engines::pool::Replica;
 use crate::journal::{
-    self, AtEngine, CLIENT_CLOSED, Destination, Ended, Evidence, FailedAttempt, Journal, MAX_TEXT_BYTES, RequestRecord,
-    Unanswered, bounded,
+    self, AtEngine, CLIENT_CLOSED, Destination, Ended, Evidence, FailedAttempt, Journal, RequestRecord, Unanswered,
 };
 use crate::response::{Ending, Signal};
-use crate::router::request::is_inference_path;
 use crate::router::route::Route;
 use crate::router::ticket::Ticket;
-use crate::router::waiting::{Notes, SESSION_HEADERS};
-use axum::http::header::USER_AGENT;
-use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
-use prefixd_net::environment;
+use crate::router::waiting::Notes;
+use axum::http::StatusCode;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 use tracing::Span;
 
-/// Header with the id of a request.
-pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-
 /// The current phase of a request.
 #[derive(Copy, Clone, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(crate) enum Phase {
     Read,
     Route,
     Engine,
@@ -32,15 +25,15 @@ pub(super) enum Phase {
 }
 
 /// The record of a request in flight. Its drop passes the record to the journal and to the span.
-pub(super) struct Recorder {
-    pub(super) record: RequestRecord,
-    pub(super) notes: Notes,
+pub(crate) struct Recorder {
+    pub(crate) record: RequestRecord,
+    pub(crate) notes: Notes,
     /// Set once no other attempt can follow.
-    pub(super) ticket: Option<Ticket>,
+    pub(crate) ticket: Option<Ticket>,
     /// True once the whole response has been passed on.
-    pub(super) is_complete: bool,
+    pub(crate) is_complete: bool,
     evidence: Option<Box<Evidence>>,
-    pub(super) is_inference: bool,
+    pub(crate) is_inference: bool,
     has_usage: bool,
     phase: Phase,
     phase_started: Instant,
@@ -52,41 +45,34 @@ pub(super) struct Recorder {
     unreported_us: u64,
 }
 
-/// Returns the request id, or generates an id if the request has no valid one. Other ids are removed from the headers.
-pub(super) fn request_id(headers: &mut HeaderMap) -> HeaderValue {
-    let is_usable =
-        |id: &&HeaderValue| (1..=MAX_TEXT_BYTES).contains(&id.len()) && id.as_bytes().iter().all(u8::is_ascii_graphic);
-    let id = match headers.get(REQUEST_ID).filter(is_usable) {
-        Some(id) => id.clone(),
-        None => HeaderValue::try_from(format!("{:016x}", environment::random::<u64>())).expect("the text is ASCII"),
-    };
-    headers.insert(REQUEST_ID, id.clone());
-    id
-}
-
 impl Recorder {
-    pub(super) fn new(head: &Parts, id: &HeaderValue, journal: Arc<Journal>) -> Self {
-        let text = |value: &HeaderValue| bounded(&String::from_utf8_lossy(value.as_bytes()));
-        let session = head.headers.iter().find(|(name, _)| SESSION_HEADERS.contains(&name.as_str()));
-        let record = RequestRecord {
-            start_us: journal::now_us(),
-            id: id.to_str().unwrap_or_default().to_owned(),
-            method: bounded(head.method.as_str()),
-            path: bounded(head.uri.path()),
-            user_agent: head.headers.get(USER_AGENT).map(text),
-            session: session.map(|(_, value)| text(value)),
-            ..RequestRecord::default()
-        };
+    /// Begins the record of a request whose body is still to be read.
+    pub(crate) fn new(record: RequestRecord, is_inference: bool, span: Span, journal: Arc<Journal>) -> Self {
         let mut recorder = Self::without_journal();
         recorder.record = record;
-        recorder.is_inference = head.method == Method::POST && is_inference_path(head.uri.path());
-        recorder.span = Span::current();
+        recorder.is_inference = is_inference;
+        recorder.span = span;
         recorder.journal = Some(journal);
         recorder
     }
 
+    /// Records that the request has been in the router since an earlier time.
+    pub(crate) fn set_routed_since(&mut self, since: Instant) {
+        self.phase = Phase::Route;
+        self.phase_started = since;
+    }
+
+    /// Drops the record, because another one describes the request.
+    pub(crate) fn discard(&mut self) {
+        self.enter(Phase::Output);
+        if self.journal.take().is_some() && !self.span.is_disabled() {
+            self.record.model = self.notes.model.take();
+            self.describe_in_span();
+        }
+    }
+
     /// A recorder that only updates its ticket, for a request whose response may not be visible.
-    pub(super) fn without_journal() -> Self {
+    pub(crate) fn without_journal() -> Self {
         Self {
             record: RequestRecord::default(),
             notes: Notes::default(),
@@ -105,12 +91,12 @@ impl Recorder {
     }
 
     /// The notes for the router to fill in; `None` without a journal.
-    pub(super) fn wanted_notes(&self) -> Option<&Notes> {
+    pub(crate) fn wanted_notes(&self) -> Option<&Notes> {
         self.journal.is_some().then_some(&self.notes)
     }
 
     /// Reads a piece of the response's body.
-    pub(super) fn read(&mut self, piece: &[u8]) -> Signal {
+    pub(crate) fn read(&mut self, piece: &[u8]) -> Signal {
         let signal = self.ticket.as_mut().map_or(Signal::None, |ticket| ticket.read(piece));
         if signal == Signal::FirstToken {
             self.first_token();
@@ -119,7 +105,7 @@ impl Recorder {
     }
 
     /// Examines the end of the body, and ends the ticket. Returns the status of an error that ended the stream.
-    pub(super) fn finish(&mut self) -> Option<u16> {
+    pub(crate) fn finish(&mut self) -> Option<u16> {
         let ending = self.ticket.take()?.finish();
         if let Some(status) = ending.error {
             self.error(&status.to_string());
@@ -132,7 +118,7 @@ impl Recorder {
     }
 
     /// Ends the current phase.
-    pub(super) fn enter(&mut self, next: Phase) {
+    pub(crate) fn enter(&mut self, next: Phase) {
         let now = Instant::now();
         let record = &mut self.record;
         let elapsed_us = (now - self.phase_started).as_micros() as u64;
@@ -159,7 +145,7 @@ impl Recorder {
     }
 
     /// Begins an attempt, and moves the journal data out of its route.
-    pub(super) fn attempt(&mut self, route: &mut Route) {
+    pub(crate) fn attempt(&mut self, route: &mut Route) {
         self.enter(Phase::Engine);
         let record = &mut self.record;
         record.retry_us += std::mem::take(&mut record.engine_us);
@@ -168,9 +154,15 @@ impl Recorder {
         record.prefill_us = 0;
         record.pull_source = route.pull().map(|pull| Arc::clone(&pull.source.replica.engine.id));
         record.pulled_tokens = route.pull().map_or(0, |pull| pull.tokens);
-        record.engine = Some(Arc::clone(&route.replica.engine.id));
+        record.engine = Some(Arc::clone(route.replica.name()));
         record.reason = Some(route.reason.as_str().into());
         record.candidates = std::mem::take(&mut route.estimates);
+        let pools = route.tenant().pools();
+        for candidate in &mut record.candidates {
+            if let Some(replica) = pools.by_key.get(&candidate.replica) {
+                candidate.replica = Arc::clone(if replica.rank.is_some() { &replica.id } else { replica.name() });
+            }
+        }
         self.evidence = route.evidence.take();
         self.is_inference |= route.summary.is_inference;
         if let Some(evidence) = &self.evidence {
@@ -190,7 +182,7 @@ impl Recorder {
     }
 
     /// Records that the request is sent to the replica that generates its answer.
-    pub(super) fn begin_last_step(&self, route: &Route) {
+    pub(crate) fn begin_last_step(&self, route: &Route) {
         self.set_destination(route, &route.replica, false);
     }
 
@@ -209,6 +201,7 @@ impl Recorder {
         let engine = &route.computing().engine;
         let may_run_on_cpus = engine.kind().profile().often_runs_on_cpus;
         let prefill = engine.health().longest_prefill(route.prompt_tokens, may_run_on_cpus);
+        let shows_first_token = !self.record.is_reported || route.tenant().has_first_tokens.load(Ordering::Relaxed);
         Unanswered {
             sent_us: journal::now_us(),
             key: self.record.key.clone(),
@@ -216,26 +209,26 @@ impl Recorder {
             pool: self.notes.pool.get().cloned(),
             model: self.notes.model.get().filter(|model| !model.is_empty()).cloned(),
             prefill_us: prefill.as_micros() as u64,
-            is_stream: self.notes.stream.get() == Some(&Some(true)),
+            is_stream: shows_first_token && self.notes.stream.get() == Some(&Some(true)),
             at_engine: AtEngine::default(),
         }
     }
 
     /// Records that the engine of the latest attempt has failed or refused it, with a status or without a response.
-    pub(super) fn fail_attempt(&mut self, status: Option<u16>) {
+    pub(crate) fn fail_attempt(&mut self, status: Option<u16>) {
         let record = &mut self.record;
         if record.failures.len() < record.attempts as usize {
             record.failures.extend(record.engine.clone().map(|engine| FailedAttempt { engine, status }));
         }
     }
 
-    pub(super) fn first_token(&mut self) {
+    pub(crate) fn first_token(&mut self) {
         self.enter(Phase::Output);
         self.record.first_token_us = Some(self.record.duration_us);
     }
 
     /// Records the status of the response.
-    pub(super) fn status(&mut self, status: StatusCode) {
+    pub(crate) fn status(&mut self, status: StatusCode) {
         self.record.status = Some(status.as_u16());
         if status.as_u16() >= 400 {
             self.error(status.as_str());
@@ -243,12 +236,12 @@ impl Recorder {
     }
 
     /// Records why the request has failed, unless that is known.
-    pub(super) fn error(&mut self, code: &str) {
+    pub(crate) fn error(&mut self, code: &str) {
         self.record.error.get_or_insert_with(|| code.to_owned());
     }
 
     /// Records an engine's counts, unless one is beyond any context length. It would outweigh all other requests.
-    pub(super) fn usage(&mut self, ending: Ending) {
+    pub(crate) fn usage(&mut self, ending: Ending) {
         const MAX_TOKENS: u32 = 1 << 24;
         let Ending { usage, estimated_output_tokens, .. } = ending;
         if usage.prompt_tokens.max(usage.cached_tokens).max(usage.output_tokens) > Some(MAX_TOKENS) {

@@ -1,9 +1,19 @@
 package prefixd
 
-import "bytes"
+import (
+	"bytes"
+	"slices"
+	"unicode/utf8"
+)
 
-// maxModelBytes is the length of the longest name of a model that the nodes accept.
-const maxModelBytes = 1024
+const (
+	// Length of the longest name of a model that the nodes accept.
+	maxModelBytes = 1024
+	// Least size of a string that is taken for a picture.
+	minPictureBytes = 16 << 10
+	// Bytes that a shortened picture keeps at each end.
+	keptPictureBytes = 128
+)
 
 // modelOfBody returns the value of the top-level key "model" as it is written, without parsing the JSON. It is empty if
 // there is none.
@@ -34,6 +44,19 @@ func modelOfBody(body []byte) string {
 	return ""
 }
 
+// modelOfForm returns the field "model" of a multipart form. It is empty if there is none.
+func modelOfForm(body []byte) string {
+	for _, name := range []string{`"model"`, "model"} {
+		if start := bytes.Index(body, []byte("; name="+name+"\r\n")); start >= 0 {
+			// Further headers of the field may follow.
+			_, rest, _ := bytes.Cut(body[start:], []byte("\r\n\r\n"))
+			model, _, _ := bytes.Cut(rest[:min(len(rest), maxModelBytes)], []byte("\r\n"))
+			return string(bytes.ToValidUTF8(model, []byte("?")))
+		}
+	}
+	return ""
+}
+
 // stringLength returns the position of the first quote that isn't escaped, or -1.
 func stringLength(text []byte) int {
 	for start := 0; ; {
@@ -58,4 +81,29 @@ func conversationStart(body []byte) []byte {
 		return nil
 	}
 	return body[:role+max(bytes.IndexByte(body[role:], '}'), 0)]
+}
+
+// shortenedBody shortens the last pictures of a body until it has at most maxBytes, or none is left. The beginning stays
+// equal to that of the conversation's earlier turns.
+func shortenedBody(body []byte, maxBytes int) []byte {
+	size := len(body)
+	if size <= maxBytes {
+		return body
+	}
+	parts := bytes.Split(body, []byte(`"`))
+	for i, part := range slices.Backward(parts) {
+		if size > maxBytes && isPicture(part) {
+			// Neither cut may be within an escape sequence.
+			head, _, _ := bytes.Cut(part[:keptPictureBytes], []byte(`\`))
+			parts[i] = slices.Concat(head, bytes.TrimLeft(part[len(part)-keptPictureBytes:], `\`))
+			size -= len(part) - len(parts[i])
+		}
+	}
+	return bytes.Join(parts, []byte(`"`))
+}
+
+// isPicture returns true if the bytes between two quotes look like base64, after a prefix such as "data:image/png;base64,".
+func isPicture(part []byte) bool {
+	isText := func(b byte) bool { return b >= utf8.RuneSelf }
+	return len(part) >= minPictureBytes && !bytes.ContainsAny(part[keptPictureBytes:], " ,") && !slices.ContainsFunc(part, isText)
 }

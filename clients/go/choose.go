@@ -4,18 +4,18 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"math"
-	"math/rand/v2"
 	"slices"
-	"sync"
+	"strings"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"prefixd.invalid/client/gatewaypb"
 )
+
+// The nodes accept this many earlier attempts of a request.
+const maxFailedAttempts = 64
 
 // With these reasons, the nodes have ruled out all engines, so the client doesn't fall back.
 var finalReasons = []string{"none_allowed", "unknown_model", "unknown_pool"}
@@ -33,8 +33,10 @@ type ChosenRequest struct {
 	PromptTokens int
 	// CachedTokens is the part of the prompt that the engine is predicted to have cached.
 	CachedTokens int
-	// IsExact is true if both counts come from the model's own token ids and the engine's reports.
+	// IsExact is true if both counts come from confirmed token ids and the engine's reports.
 	IsExact bool
+	// Wait says how long the request has waited in the queue, and why.
+	Wait Wait
 	// ResponseID may be set to the id of a stored response of the Responses API, so that requests that refer to it go
 	// to the same engine. It is sent with the next event.
 	ResponseID string
@@ -44,25 +46,52 @@ type ChosenRequest struct {
 	request  *gatewaypb.ChooseRequest
 	model    modelKey
 	failures *requestFailures
-	// While the request is open, it counts either on a node or in the fallback's chooser.
+	// While the request is open, it counts either on the nodes or in the fallback's chooser.
 	progress      *progressQueue
 	requestID     uint64
 	inFlight      *InFlightRequest
 	hasFirstToken bool
+	usage         Usage
+	began         time.Time
+}
+
+// Usage has the counts in a response. They let the nodes check their predictions, and explain cache misses.
+type Usage struct {
+	// PromptTokens includes the cached tokens. It is 0 if it isn't known.
+	PromptTokens uint32
+	// CachedTokens and OutputTokens are nil unless the response has them.
+	CachedTokens, OutputTokens *uint32
 }
 
 // Choose chooses the engine for a request, by the engines' caches and by the requests of all gateways. The client sets
 // RequestId and KnownEnginesVersion in its own copy. The body and the token ids must not change until the request ends.
+//
+// While the engines have no room, the request waits in the queue, for at most [Config.MaxWait] and half of the time until
+// the context's deadline.
 //
 // Nil AllowedEngines allow all engines, and an empty list that isn't nil allows none.
 //
 // If the nodes can't choose in time, the client chooses among the last known engines of the model, or else among
 // AllowedEngines. If there are none either, or if the nodes rule out all engines, the result's Engine is nil.
 func (c *Client) Choose(ctx context.Context, request *gatewaypb.ChooseRequest) *ChosenRequest {
+	return c.ChooseWithUpdates(ctx, request, nil)
+}
+
+// ChooseWithUpdates is like [Client.Choose], but calls onWait at least every 2 seconds while the request waits, so that
+// the caller can send keep-alives.
+func (c *Client) ChooseWithUpdates(ctx context.Context, request *gatewaypb.ChooseRequest, onWait func(Wait)) *ChosenRequest {
+	p := &patience{limit: c.config.MaxWait, onWait: onWait}
+	if request != nil && request.MaxWaitMs != nil {
+		p.limit = time.Duration(*request.MaxWaitMs) * time.Millisecond
+	}
+	if deadline, ok := ctx.Deadline(); ok {
+		p.limit = min(p.limit, time.Until(deadline)/2)
+	}
 	own := shallowCopy(request)
 	failures := &requestFailures{shared: c.failures, tenant: own.TenantId}
-	chosen := &ChosenRequest{client: c, request: own, model: newModelKey(own), failures: failures}
-	chosen.choose(ctx)
+	chosen := &ChosenRequest{client: c, request: own, model: newModelKey(own), failures: failures, began: time.Now()}
+	chosen.choose(ctx, p)
+	chosen.Wait = p.wait
 	return chosen
 }
 
@@ -77,6 +106,11 @@ func (r *ChosenRequest) FirstToken() {
 	if r.inFlight != nil {
 		r.inFlight.FirstToken()
 	}
+}
+
+// SetUsage sets the counts in the response's usage. They are sent with the next event.
+func (r *ChosenRequest) SetUsage(usage Usage) {
+	r.usage = usage
 }
 
 // Complete reports that the engine has sent the whole response.
@@ -100,19 +134,34 @@ func (r *ChosenRequest) Fail(httpStatus int) {
 	}
 }
 
-// Retry reports a failure like [ChosenRequest.Fail], and chooses an engine that hasn't failed this request. It returns
-// false if there is none, or if the context has ended. After a cancelled context, the engine doesn't count as failed.
+// Retry reports a failure like [ChosenRequest.Fail], and chooses an engine that hasn't failed this request, without
+// waiting in the queue. It returns false if there is none, or if the context has ended. After a cancelled context, the
+// engine doesn't count as failed.
 func (r *ChosenRequest) Retry(ctx context.Context, httpStatus int) bool {
 	if errors.Is(ctx.Err(), context.Canceled) {
 		r.Close()
 	}
-	r.Fail(httpStatus)
-	*r = ChosenRequest{client: r.client, request: r.request, model: r.model, failures: r.failures}
+	if r.Engine != nil && r.isOpen() {
+		r.failures.record(r.Engine, httpStatus, time.Now())
+		attempts := append(r.request.FailedAttempts, &gatewaypb.FailedAttempt{ReplicaId: r.Engine.ReplicaId, Status: uint32(httpStatus)})
+		r.request.FailedAttempts = attempts[max(len(attempts)-maxFailedAttempts, 0):]
+	}
+	r.request.ElapsedMs = milliseconds(time.Since(r.began))
+	// The report of the failure says whether the nodes have recorded a retry, so it waits for their answer.
+	if queue, failure := r.progress, r.event(gatewaypb.Progress_FAILED, httpStatus); queue != nil {
+		defer func() {
+			failure.IsRetried = r.progress != nil
+			queue.push(failure)
+		}()
+	}
+	r.progress = nil
+	r.Close()
+	*r = ChosenRequest{Wait: r.Wait, client: r.client, request: r.request, model: r.model, failures: r.failures, began: r.began}
 	if ctx.Err() != nil {
 		r.Reason = ctx.Err().Error()
 		return false
 	}
-	r.choose(ctx)
+	r.choose(ctx, &patience{})
 	return r.Engine != nil
 }
 
@@ -133,14 +182,20 @@ func (r *ChosenRequest) end(event gatewaypb.Progress_Event, httpStatus int) bool
 
 func (r *ChosenRequest) report(event gatewaypb.Progress_Event, httpStatus int) {
 	if r.progress != nil {
-		r.progress.push(&gatewaypb.Progress{
-			RequestId: r.requestID, Event: event, Status: uint32(httpStatus), ResponseId: r.ResponseID,
-		})
+		r.progress.push(r.event(event, httpStatus))
 	}
 }
 
-// choose asks the nodes for an engine, and otherwise chooses among the known engines. All calls share one deadline.
-func (r *ChosenRequest) choose(ctx context.Context) {
+func (r *ChosenRequest) event(event gatewaypb.Progress_Event, httpStatus int) *gatewaypb.Progress {
+	return &gatewaypb.Progress{
+		RequestId: r.requestID, Event: event, Status: uint32(httpStatus), ResponseId: r.ResponseID,
+		PromptTokens: r.usage.PromptTokens, CachedTokens: r.usage.CachedTokens, OutputTokens: r.usage.OutputTokens,
+	}
+}
+
+// choose asks the nodes for an engine, and otherwise chooses among the known engines. All calls share one deadline,
+// which a wait postpones.
+func (r *ChosenRequest) choose(ctx context.Context, p *patience) {
 	if allowed := r.request.AllowedEngines; allowed != nil && len(allowed) == 0 {
 		// The nodes would take the empty list for no limit.
 		r.Reason = "none_allowed"
@@ -150,13 +205,14 @@ func (r *ChosenRequest) choose(ctx context.Context) {
 	avoided := r.failures.avoided(memory.engines(r.model), r.request, time.Now())
 	request := shallowCopy(r.request)
 	request.ExcludedEngines = append(request.ExcludedEngines, r.failures.engines()...)
+	request.Body = shortenedBody(request.Body, memory.maxBodyBytes())
 	if memory.skipsNodes(time.Now(), r.client.config.LookupTimeout) && r.fallBack(request, avoided, "no node answers") {
 		return
 	}
-	isOutage, err := r.askNodes(ctx, request, avoided, deadline)
+	isOutage, err := r.askNodes(ctx, request, avoided, deadline, p)
 	if err == nil && r.Engine == nil && len(avoided) > 0 {
 		// Only an avoided engine may be left. This call has less time, so its failure says nothing about the nodes.
-		_, err = r.askNodes(ctx, request, nil, deadline)
+		_, err = r.askNodes(ctx, request, nil, deadline, p)
 	}
 	if err == nil {
 		if r.Engine == nil && !slices.Contains(finalReasons, r.Reason) {
@@ -166,62 +222,34 @@ func (r *ChosenRequest) choose(ctx context.Context) {
 	}
 	code := status.Code(err)
 	// A caller that has given up says nothing about the nodes.
-	if ctx.Err() == nil && memory.recordError(code, isOutage, time.Now()) {
+	if ctx.Err() == nil && memory.recordError(code, isOutage, len(request.Body)+4*len(request.TokenIds), time.Now()) {
 		slog.Warn("prefixd: Choose failed, so the client chooses among the engines that it knows", "error", err)
 	}
 	if !r.fallBack(request, avoided, err.Error()) && code == codes.OutOfRange {
 		// The nodes still know the model's engines. After another error, the reason remains the first one.
 		request.Body, request.TokenIds, request.Model = nil, nil, r.model.model
-		_, _ = r.askNodes(ctx, request, avoided, deadline)
+		_, _ = r.askNodes(ctx, request, avoided, deadline, p)
 	}
 }
 
-// askNodes calls Choose with a new request id, which all attempts share, and adopts the answer. isOutage is true if
-// other calls would wait for the nodes in vain too.
+// askNodes calls Choose with a new request id, and adopts the answer. isOutage is true if other calls would wait for the
+// nodes in vain too.
 func (r *ChosenRequest) askNodes(
-	ctx context.Context, request *gatewaypb.ChooseRequest, avoided []string, deadline time.Time,
+	ctx context.Context, request *gatewaypb.ChooseRequest, avoided []string, deadline time.Time, p *patience,
 ) (isOutage bool, err error) {
-	type nodeAnswer struct {
-		response *gatewaypb.ChooseResponse
-		node     *node
-	}
 	c := r.client
-	message := shallowCopy(request)
-	message.RequestId = 1 + rand.Uint64N(math.MaxUint64)
-	message.KnownEnginesVersion = c.fallback.enginesVersion(r.model, time.Now())
-	message.ExcludedEngines = append(message.ExcludedEngines, avoided...)
-	plan := callPlan{kind: read, deadline: deadline, preferred: c.fallback.preferredNode(r.model)}
-	// All attempts have ended when the call returns.
-	var mu sync.Mutex
-	called, isOverloaded := map[*node]bool{}, false
-	answer, err := unary(ctx, c, plan, nil, func(ctx context.Context, node *node, options []grpc.CallOption) (nodeAnswer, error) {
-		response, err := node.gateway.Choose(ctx, message, options...)
-		mu.Lock()
-		defer mu.Unlock()
-		called[node] = true
-		isOverloaded = isOverloaded || status.Code(err) == codes.ResourceExhausted
-		return nodeAnswer{response, node}, err
-	})
-	if _, isUnanswered := errors.AsType[*UnavailableError](err); isUnanswered {
-		// The call has timed out or was cancelled, but a node may have chosen an engine.
-		for node := range called {
-			c.openRequest(node, message.RequestId, request.TenantId)
-			node.progress.push(&gatewaypb.Progress{RequestId: message.RequestId, Event: gatewaypb.Progress_CANCELLED})
-		}
-		// Nodes that are too busy for one request may still answer another.
-		return !isOverloaded, err
-	}
+	call := newChooseCall(c, request, avoided, r.model, p)
+	answer, err := call.send(ctx, deadline.Add(p.wait.Time))
 	if err != nil {
-		return false, err
+		// Nodes that are too busy for one request may still answer another.
+		return isUnanswered(err) && !call.hasMetOverload.Load(), err
 	}
-	response := answer.response
-	c.fallback.recordAnswer(r.model, response, time.Now())
-	c.fallback.recordPreference(r.model, response, answer.node)
-	r.Engine, r.Reason = response.Engine, response.Reason
+	r.Engine, r.Reason = answer.Engine, answer.Reason
 	if r.Engine != nil {
-		r.PromptTokens, r.CachedTokens, r.IsExact = int(response.PromptTokens), int(response.CachedTokens), response.IsExact
-		r.progress, r.requestID = answer.node.progress, message.RequestId
-		c.openRequest(answer.node, r.requestID, request.TenantId)
+		r.PromptTokens, r.CachedTokens, r.IsExact = int(answer.PromptTokens), int(answer.CachedTokens), answer.IsExact
+		r.progress, r.requestID = c.progress, call.request.RequestId
+		c.progress.preferred.Store(answer.node)
+		c.openRequest(r.requestID, request.TenantId)
 	}
 	return false, nil
 }
@@ -246,5 +274,13 @@ func shallowCopy(request *gatewaypb.ChooseRequest) *gatewaypb.ChooseRequest {
 		ExcludedEngines: slices.Clone(request.GetExcludedEngines()),
 		AllowedEngines:  slices.Clone(request.GetAllowedEngines()),
 		Pool:            request.GetPool(),
+		Client:          strings.ToValidUTF8(request.GetClient(), "?"),
+		Weight:          request.GetWeight(),
+		Priority:        request.GetPriority(),
+		Session:         strings.ToValidUTF8(request.GetSession(), "?"),
+		LogId:           strings.ToValidUTF8(request.GetLogId(), "?"),
+		Traceparent:     strings.ToValidUTF8(request.GetTraceparent(), "?"),
+		FailedAttempts:  slices.Clone(request.GetFailedAttempts()),
+		ElapsedMs:       request.GetElapsedMs(),
 	}
 }

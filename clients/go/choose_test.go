@@ -135,7 +135,7 @@ func TestOneRequestAtATimeWaitsForTheNodesDuringAnOutage(t *testing.T) {
 	f := newFallback()
 	start := time.Now()
 	later := start.Add(outagePause)
-	f.recordError(codes.Unavailable, true, start)
+	f.recordError(codes.Unavailable, true, 0, start)
 	skips := []bool{f.skipsNodes(start, time.Second), f.skipsNodes(later, time.Second), f.skipsNodes(later, time.Second)}
 	learn(f, "a", later)
 	skips = append(skips, f.skipsNodes(later, time.Second))

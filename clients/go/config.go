@@ -19,6 +19,9 @@ type Config struct {
 	// LookupTimeout limits a choice or a lookup with all its attempts. The default is ReadTimeout if that is set, and
 	// otherwise 0.5 seconds.
 	LookupTimeout time.Duration
+	// MaxWait is the longest time for which a request of Choose waits in the queue, unless it has MaxWaitMs; 50 seconds
+	// by default. A negative value turns waiting off.
+	MaxWait time.Duration
 	// ReadTimeout limits another read with all its attempts; 2 seconds by default. An earlier deadline of the context
 	// replaces any timeout.
 	ReadTimeout time.Duration
@@ -34,6 +37,8 @@ type Config struct {
 
 func (c Config) withDefaults() Config {
 	c.LookupTimeout = cmp.Or(c.LookupTimeout, c.ReadTimeout, 500*time.Millisecond)
+	// Load balancers commonly close a connection that is silent for a minute.
+	c.MaxWait = cmp.Or(c.MaxWait, 50*time.Second)
 	c.ReadTimeout = cmp.Or(c.ReadTimeout, 2*time.Second)
 	c.WriteTimeout = cmp.Or(c.WriteTimeout, 15*time.Second)
 	c.ConnectTimeout = cmp.Or(c.ConnectTimeout, time.Second)

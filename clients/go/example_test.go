@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log"
 	"net/http"
+	"net/http/httptest"
 	"os"
 	"strings"
 	"time"
@@ -47,6 +48,32 @@ func Example() {
 		fmt.Println(replica.ReplicaId, "has", replica.MatchedTokens, "tokens")
 	}
 	// Output: engine-1 has 64 tokens
+}
+
+func ExampleTransport() {
+	client, err := prefixd.New(prefixd.Config{Servers: strings.Split(os.Getenv("PREFIXD_SERVER"), ",")})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer client.Close()
+	engine := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
+	defer engine.Close()
+	replica := &inferencecache.RegisteredReplica{ReplicaId: "engine-8", HashScheme: "vllm", BlockTokens: 16, Address: engine.URL}
+	reporter := client.ReportEngine("default", "phi", replica)
+	defer reporter.Close()
+	if err := reporter.Flush(context.Background()); err != nil {
+		log.Fatal(err)
+	}
+	body := `{"model": "phi", "messages": [{"role": "user", "content": "Hello"}]}`
+
+	engines := &http.Client{Transport: &prefixd.Transport{Client: client}}
+	response, err := engines.Post("http://prefixd/v1/chat/completions", "application/json", strings.NewReader(body))
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer response.Body.Close()
+	fmt.Println(response.Status, "from", prefixd.ChoiceOf(response).Engine.GetReplicaId())
+	// Output: 200 OK from engine-8
 }
 
 func ExampleClient_Choose() {

@@ -39,7 +39,7 @@ type failureHistory struct {
 }
 
 // engineFailures has the recent failures of all engines. An engine that fails at once has no load, and would attract
-// all requests. The rules are in docs/index/client-failover.md. It is safe for concurrent use, and makes no calls.
+// all requests. The rules are in docs/choose-reference.md. It is safe for concurrent use, and makes no calls.
 type engineFailures struct {
 	mu      sync.Mutex
 	engines map[engineKey]*failureHistory

@@ -17,6 +17,10 @@ import (
 )
 
 const (
+	// A call with a prompt of this size may be late on healthy nodes, so its failure alone is no outage.
+	longPromptBytes = 64 << 10
+	// The largest body that nodes accept with their default settings.
+	defaultMaxBodyBytes = 8<<20 - 128<<10
 	// Time for which requests skip the nodes after none of them has answered.
 	outagePause = time.Second
 	// Time after their last listing for which engines serve although the nodes know none. An emptied cluster learns
@@ -40,7 +44,7 @@ func newModelKey(request *gatewaypb.ChooseRequest) modelKey {
 }
 
 // fallback has what a client remembers between choices, and chooses an engine when the nodes don't. The rules are in
-// docs/index/client-failover.md. It is safe for concurrent use, and makes no calls.
+// docs/choose-reference.md. It is safe for concurrent use, and makes no calls.
 type fallback struct {
 	mu     sync.Mutex
 	models map[modelKey]*knownEngines
@@ -49,7 +53,11 @@ type fallback struct {
 	choosers map[uint64]*EngineChooser
 	seed     maphash.Seed
 	// nextProbe is set while no node answers. It is the time at which the next request tries them.
-	nextProbe    time.Time
+	nextProbe time.Time
+	// wasUnanswered is true if no node has answered the latest call.
+	wasUnanswered bool
+	// bodyLimit is the size of the largest body that the nodes accept.
+	bodyLimit    int
 	loggedErrors map[codes.Code]bool
 }
 
@@ -71,6 +79,7 @@ func newFallback() *fallback {
 		models:       map[modelKey]*knownEngines{},
 		choosers:     map[uint64]*EngineChooser{},
 		seed:         maphash.MakeSeed(),
+		bodyLimit:    defaultMaxBodyBytes,
 		loggedErrors: map[codes.Code]bool{},
 	}
 }
@@ -98,7 +107,8 @@ func (f *fallback) engines(key modelKey) []*gatewaypb.Engine {
 func (f *fallback) recordAnswer(key modelKey, response *gatewaypb.ChooseResponse, now time.Time) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.nextProbe = time.Time{}
+	f.nextProbe, f.wasUnanswered = time.Time{}, false
+	f.bodyLimit = cmp.Or(int(response.MaxBodyBytes), f.bodyLimit)
 	known := f.models[key]
 	if len(response.Engines) == 0 {
 		switch {
@@ -155,11 +165,19 @@ func (f *fallback) forgetOldestModel(now time.Time) {
 	delete(f.models, oldest)
 }
 
-// recordError records a failed call. It returns true for the first error with this code.
-func (f *fallback) recordError(code codes.Code, isOutage bool, now time.Time) bool {
+// maxBodyBytes returns the size of the largest body that the nodes accept.
+func (f *fallback) maxBodyBytes() int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.nextProbe = time.Time{}
+	return f.bodyLimit
+}
+
+// recordError records a failed call with a prompt of this size. It returns true for the first error with this code.
+func (f *fallback) recordError(code codes.Code, isUnanswered bool, promptBytes int, now time.Time) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	isOutage := isUnanswered && (f.wasUnanswered || promptBytes < longPromptBytes)
+	f.nextProbe, f.wasUnanswered = time.Time{}, isUnanswered
 	if isOutage {
 		f.nextProbe = now.Add(outagePause)
 	}

@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// The rules of this file and of attempts.go are in docs/index/client-failover.md.
+// The rules of this file and of attempts.go are in docs/contributing/client-failover.md.
 const (
 	// minHedgeDelay is the shortest delay of a read, and the delay after a probe.
 	minHedgeDelay = 50 * time.Millisecond

@@ -10,7 +10,7 @@ import (
 )
 
 // engineNames is a list of replica ids, URLs and HOST:PORT, by which a gateway allows or excludes engines. The rules are
-// in docs/index/client-failover.md.
+// in docs/choose-reference.md.
 type engineNames struct {
 	names, addresses map[string]bool
 }

@@ -37,7 +37,7 @@ const (
 	maxAddresses = 16
 )
 
-// nodeSet has a node for each address of the configured servers. The rules are in docs/index/client-failover.md. It is
+// nodeSet has a node for each address of the configured servers. The rules are in docs/contributing/client-failover.md. It is
 // safe for concurrent use.
 type nodeSet struct {
 	config *Config
@@ -74,8 +74,6 @@ type node struct {
 	cache      inferencecache.InferenceCacheClient
 	engines    engine.EngineReportsClient
 	gateway    gatewaypb.GatewayClient
-	// progress has the requests whose engines this node has chosen.
-	progress *progressQueue
 }
 
 func newNodeSet(config *Config) (*nodeSet, error) {
@@ -263,6 +261,5 @@ func newNode(name, address string, config *Config) (*node, error) {
 		cache:      inferencecache.NewInferenceCacheClient(connection),
 		engines:    engine.NewEngineReportsClient(connection),
 		gateway:    gatewaypb.NewGatewayClient(connection),
-		progress:   newProgressQueue(),
 	}, nil
 }

@@ -5,13 +5,16 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
+
+	"google.golang.org/grpc"
 
 	"prefixd.invalid/client/gatewaypb"
 )
 
 const (
-	// Further events are dropped while this many are queued for a node.
+	// Further events are dropped while this many are queued.
 	maxQueuedEvents = 16384
 	// Most events in one call.
 	maxEventsPerCall = 4096
@@ -21,12 +24,14 @@ const (
 	runningInterval = 5 * time.Second
 )
 
-// progressQueue has the open requests of one node, and their unsent events. It is safe for concurrent use.
+// progressQueue has the open requests of a client, and their unsent events. It is safe for concurrent use.
 type progressQueue struct {
 	// changed wakes the sender when an event is queued.
 	changed chan struct{}
 	// urgent ends the sender's delay. A request that refers to a stored response may follow its report at once.
 	urgent chan struct{}
+	// preferred is the node that has made the latest choice. It needn't pass the reports on.
+	preferred atomic.Pointer[node]
 
 	mu sync.Mutex
 	// open has the tenant of each open request.
@@ -118,22 +123,20 @@ func (q *progressQueue) stopIfIdle() bool {
 	return !q.hasSender
 }
 
-// openRequest reports a request to a node as running, until an event ends it.
-func (c *Client) openRequest(node *node, requestID uint64, tenant string) {
-	if node.progress.add(requestID, tenant) {
-		go c.sendProgress(node)
+// openRequest reports a request as running, until an event ends it.
+func (c *Client) openRequest(requestID uint64, tenant string) {
+	if c.progress.add(requestID, tenant) {
+		go c.sendProgress()
 	}
 }
 
-// sendProgress sends the progress of one node's requests, until none is open or the client is closed.
-func (c *Client) sendProgress(node *node) {
-	release := c.nodes.hold(node)
-	defer release()
+// sendProgress sends the progress of the client's requests, until none is open or the client is closed.
+func (c *Client) sendProgress() {
 	runningAt := time.Now().Add(runningInterval)
-	for !node.progress.stopIfIdle() {
+	for !c.progress.stopIfIdle() {
 		select {
-		case <-node.progress.changed:
-			node.progress.collect(progressDelay)
+		case <-c.progress.changed:
+			c.progress.collect(progressDelay)
 		case <-time.After(time.Until(runningAt)):
 		case <-c.nodes.ctx.Done():
 			return
@@ -142,12 +145,15 @@ func (c *Client) sendProgress(node *node) {
 		if listsOpen {
 			runningAt = time.Now().Add(runningInterval)
 		}
-		for _, batch := range node.progress.take(listsOpen) {
-			ctx, cancel := context.WithTimeout(c.nodes.ctx, c.config.ReadTimeout)
-			if _, err := node.gateway.ReportProgress(ctx, batch); err != nil {
-				slog.Debug("prefixd: a node has not accepted the progress of requests", "node", node.server, "error", err)
+		for _, batch := range c.progress.take(listsOpen) {
+			_, err := unary(c.nodes.ctx, c, callPlan{kind: read, preferred: c.progress.preferred.Load()}, nil, func(
+				ctx context.Context, node *node, options []grpc.CallOption,
+			) (*gatewaypb.ReportProgressResponse, error) {
+				return node.gateway.ReportProgress(ctx, batch, options...)
+			})
+			if err != nil {
+				slog.Debug("prefixd: no node has accepted the progress of requests", "error", err)
 			}
-			cancel()
 		}
 	}
 }

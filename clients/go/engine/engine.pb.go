@@ -38,8 +38,8 @@ const (
 	ReportResponse_ACCEPTED ReportResponse_Result = 1
 	// Another sidecar has registered this replica since. Nothing was applied.
 	ReportResponse_REPLACED ReportResponse_Result = 2
-	// The replica isn't registered, its registration expired, or the cluster was restored or recovered since. Nothing
-	// was applied. Register it again.
+	// The replica isn't registered, its registration expired, an operator has cleared it, or the cluster was restored
+	// or recovered since. Nothing was applied. Register it again.
 	ReportResponse_NOT_REGISTERED ReportResponse_Result = 3
 )
 
@@ -150,13 +150,14 @@ func (EngineReading_Health) EnumDescriptor() ([]byte, []int) {
 	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{6, 0}
 }
 
+// All fields except new_cache are required.
 type RegisterRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Tenant whose prompts the engine gets.
 	TenantId string `protobuf:"bytes,1,opt,name=tenant_id,json=tenantId,proto3" json:"tenant_id,omitempty"`
 	// Model, as gateways name it.
 	ModelId string `protobuf:"bytes,2,opt,name=model_id,json=modelId,proto3" json:"model_id,omitempty"`
-	// The engine. The fields that only responses have are ignored.
+	// The engine, with at least replica_id and hash_scheme. The fields that only responses have are ignored.
 	Replica *inferencecache.RegisteredReplica `protobuf:"bytes,3,opt,name=replica,proto3" json:"replica,omitempty"`
 	// True if nothing is known of what the engine had cached before, for instance because it was restarted. Then the first
 	// report removes all earlier entries of the replica.
@@ -295,6 +296,8 @@ func (x *RegisterResponse) GetConflict() string {
 	return ""
 }
 
+// The epoch, the sequence number and the tenant, model and replica id of `update` are required, even in a report that
+// only removes blocks.
 type ReportRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Epoch from the registration.
@@ -307,6 +310,9 @@ type ReportRequest struct {
 	Removed []*RemovedPrefixes `protobuf:"bytes,4,rep,name=removed,proto3" json:"removed,omitempty"`
 	// Prefixes, as in ReportCacheState. Its ids also name the replica of the whole report. Its statistics count as a
 	// heartbeat.
+	//
+	// A node applies a block fastest if it directly follows its parent. List blocks in the order of their prompt, and repeat
+	// the parent of new blocks if the engine still holds it in the same tier. Event streams announce such a parent again.
 	Update *inferencecache.CacheStateUpdate `protobuf:"bytes,5,opt,name=update,proto3" json:"update,omitempty"`
 	// True if the engine or its sidecar stops. The replica is neither recommended nor chosen until its next report.
 	Leaving bool `protobuf:"varint,6,opt,name=leaving,proto3" json:"leaving,omitempty"`
@@ -515,6 +521,7 @@ func (x *ReportResponse) GetEntries() uint64 {
 	return 0
 }
 
+// The tenant, the model, the replica id and the epoch are required.
 type HeartbeatRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Tenant of the replica.
@@ -711,7 +718,7 @@ func (x *HeartbeatRequest) GetContextTokens() uint64 {
 // What a producer has last read from an engine. Nodes that don't contact the engine route by it for 10 seconds.
 type EngineReading struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Changes with each reading. Nodes ignore a reading that has the number of the previous one.
+	// Identifies the reading. Nodes ignore a reading that has the number of one of the last 32.
 	Number uint64 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
 	// Time from the reading to the heartbeat.
 	AgeMs  uint64               `protobuf:"varint,2,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
@@ -1118,6 +1125,7 @@ func (x *HeartbeatResponse) GetPeriod() uint64 {
 	return 0
 }
 
+// All fields are required.
 type FindAncestorsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Tenant of the replica.
@@ -1194,7 +1202,9 @@ type Orphan struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Adapter (LoRA) of the blocks; empty for the base model.
 	AdapterId string `protobuf:"bytes,1,opt,name=adapter_id,json=adapterId,proto3" json:"adapter_id,omitempty"`
-	// Content hashes of consecutive blocks. Only the first 1,024 are compared.
+	// Content hashes of consecutive blocks. Only the first 1,024 are compared. Send the last blocks of a prefill: an orphan
+	// in the middle of a prompt is found only within the newest 524,288 remembered blocks, and a node spends at most an
+	// eighth of its time on such searches.
 	ContentHashes []uint64 `protobuf:"fixed64,2,rep,packed,name=content_hashes,json=contentHashes,proto3" json:"content_hashes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

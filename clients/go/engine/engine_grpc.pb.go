@@ -40,6 +40,7 @@ type EngineReportsClient interface {
 	// response is sent when the registration is committed by a quorum and applied on the node that was called.
 	//
 	// ABORTED: another sidecar registered the same replica id at the same time.
+	// RESOURCE_EXHAUSTED: the tenant already has --tenant-max-replicas engines.
 	Register(ctx context.Context, in *RegisterRequest, opts ...grpc.CallOption) (*RegisterResponse, error)
 	// Reports changes of an engine's cache. They apply together or not at all. Send the next report when this one is
 	// answered. After an error, repeat it unchanged, to any node. A report may have 256 KiB.
@@ -47,10 +48,17 @@ type EngineReportsClient interface {
 	// Errors are those of InferenceCache.ReportCacheState.
 	Report(ctx context.Context, in *ReportRequest, opts ...grpc.CallOption) (*ReportResponse, error)
 	// Tells that the engine is alive, and its health and load. Send one every second, also while a report is in flight.
-	// Nodes pass it on to each other outside the log, so it is answered at once, also without a quorum.
+	// Nodes pass it on to each other outside the log, so it is answered at once, also without a quorum. An engine
+	// without a heartbeat or a report for --replica-timeout is silent: lookups omit it until its next report.
 	Heartbeat(ctx context.Context, in *HeartbeatRequest, opts ...grpc.CallOption) (*HeartbeatResponse, error)
 	// Finds the blocks before stored ones whose parent the sidecar doesn't know, among the prompts that any node has
 	// recently looked up or routed to the replica. It changes no entry. The node asks its peers, so call only one node.
+	// The answer can be wrong if the nodes remember the same blocks after another prefix, but not the real prompt.
+	//
+	// For a minute after this call, or after a heartbeat with needs_lookups, the nodes remember the hashes of the lookups in
+	// the engine's tenant, model and hash scheme, except dry runs. They keep them only in memory, for at most a minute.
+	// These lookups may use a sixteenth of a node's memory, but no more than 512 MiB or the memory that its settings leave
+	// free. Each tenant has an equal share, and at most 65,536 lookups.
 	//
 	// INVALID_ARGUMENT: there are more than 16 orphans.
 	FindAncestors(ctx context.Context, in *FindAncestorsRequest, opts ...grpc.CallOption) (*FindAncestorsResponse, error)
@@ -112,6 +120,7 @@ type EngineReportsServer interface {
 	// response is sent when the registration is committed by a quorum and applied on the node that was called.
 	//
 	// ABORTED: another sidecar registered the same replica id at the same time.
+	// RESOURCE_EXHAUSTED: the tenant already has --tenant-max-replicas engines.
 	Register(context.Context, *RegisterRequest) (*RegisterResponse, error)
 	// Reports changes of an engine's cache. They apply together or not at all. Send the next report when this one is
 	// answered. After an error, repeat it unchanged, to any node. A report may have 256 KiB.
@@ -119,10 +128,17 @@ type EngineReportsServer interface {
 	// Errors are those of InferenceCache.ReportCacheState.
 	Report(context.Context, *ReportRequest) (*ReportResponse, error)
 	// Tells that the engine is alive, and its health and load. Send one every second, also while a report is in flight.
-	// Nodes pass it on to each other outside the log, so it is answered at once, also without a quorum.
+	// Nodes pass it on to each other outside the log, so it is answered at once, also without a quorum. An engine
+	// without a heartbeat or a report for --replica-timeout is silent: lookups omit it until its next report.
 	Heartbeat(context.Context, *HeartbeatRequest) (*HeartbeatResponse, error)
 	// Finds the blocks before stored ones whose parent the sidecar doesn't know, among the prompts that any node has
 	// recently looked up or routed to the replica. It changes no entry. The node asks its peers, so call only one node.
+	// The answer can be wrong if the nodes remember the same blocks after another prefix, but not the real prompt.
+	//
+	// For a minute after this call, or after a heartbeat with needs_lookups, the nodes remember the hashes of the lookups in
+	// the engine's tenant, model and hash scheme, except dry runs. They keep them only in memory, for at most a minute.
+	// These lookups may use a sixteenth of a node's memory, but no more than 512 MiB or the memory that its settings leave
+	// free. Each tenant has an equal share, and at most 65,536 lookups.
 	//
 	// INVALID_ARGUMENT: there are more than 16 orphans.
 	FindAncestors(context.Context, *FindAncestorsRequest) (*FindAncestorsResponse, error)

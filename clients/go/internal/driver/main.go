@@ -41,15 +41,18 @@ type operation struct {
 	Engines   []string `json:"engines"`
 	Exclude   []string `json:"exclude"`
 	Status    int      `json:"status"`
+	MaxWaitMs *uint32  `json:"max_wait_ms"`
 }
 
 type answer map[string]any
 
 type driver struct {
 	settings
-	client    *prefixd.Client
-	reporters map[string]*prefixd.Reporter
-	events    *prefixd.Stream[inferencecache.CacheEvent]
+	// waitReasons has the reasons of all updates about waits.
+	waitReasons []string
+	client      *prefixd.Client
+	reporters   map[string]*prefixd.Reporter
+	events      *prefixd.Stream[inferencecache.CacheEvent]
 	// requests are open. Operations apply to the last one.
 	requests []*prefixd.ChosenRequest
 	// interrupt cancels the choice that runs in the background, and waits for its end.
@@ -135,6 +138,8 @@ func (d *driver) run(ctx context.Context, operation operation) (answer, error) {
 			(<-chosen).Close()
 		}
 		return answer{"ok": true}, nil
+	case "wait":
+		return answer{"waited_ms": d.requests[len(d.requests)-1].Wait.Time.Milliseconds(), "reasons": d.waitReasons}, nil
 	case "interrupt":
 		d.interrupt()
 		return answer{"ok": true}, nil
@@ -145,13 +150,14 @@ func (d *driver) run(ctx context.Context, operation operation) (answer, error) {
 }
 
 func (d *driver) choose(ctx context.Context, operation operation) *prefixd.ChosenRequest {
-	return d.client.Choose(ctx, &gatewaypb.ChooseRequest{
+	return d.client.ChooseWithUpdates(ctx, &gatewaypb.ChooseRequest{
 		TenantId:        d.Tenant,
 		Path:            operation.Path,
 		Body:            []byte(operation.Body),
 		AllowedEngines:  operation.Engines,
 		ExcludedEngines: operation.Exclude,
-	})
+		MaxWaitMs:       operation.MaxWaitMs,
+	}, func(wait prefixd.Wait) { d.waitReasons = append(d.waitReasons, wait.Reason) })
 }
 
 // advance reports the progress of the last open request.
@@ -170,6 +176,7 @@ func (d *driver) advance(ctx context.Context, operation operation) answer {
 		request.Fail(operation.Status)
 		d.requests = d.requests[:last]
 	case "complete":
+		request.SetUsage(prefixd.Usage{PromptTokens: 48, CachedTokens: new(uint32(16)), OutputTokens: new(uint32(8))})
 		request.Complete()
 		fallthrough
 	case "cancel":

@@ -1,26 +1,35 @@
 #!/usr/bin/env bash
-# Checks types and style, runs the tests against the node PREFIXD_BINARY (default: target/debug/prefixd), and builds the package.
-# Needs Python 3.14 or later with venv; PYTHON names another one than python3.
+# Checks types and style, builds the package, and runs the tests against the node PREFIXD_BINARY (default: target/debug/prefixd).
+# The tests run at the same time on the oldest and the newest Python that the package supports.
+# PREFIXD_GO_GATEWAY and PREFIXD_RUST_GATEWAY name the example gateways of the other clients, which then get the adapters' cases too.
 set -euo pipefail
 cd "$(dirname "$0")"
 PREFIXD_BINARY=$(realpath "${PREFIXD_BINARY:-../../target/debug/prefixd}")
 export PREFIXD_BINARY
+folder=$(cd ../.. && pwd)/target/clients
+pytest=(-m pytest --strict-config -W error -p no:cacheprovider)
 
-# The environment is also that of tests/clients.
-target=$(cd ../.. && pwd)/target/clients/python
+# This environment is also that of tests/clients.
+PYTHON_VERSION=3.15 ./install.sh python '.[test]'
+target=$folder/python
 python=$target/bin/python
-wanted="$("${PYTHON:-python3}" --version) $(cat pyproject.toml)"
-# What was installed is written last.
-if [ "$wanted" != "$(cat "$target/installed.txt" 2>/dev/null)" ]; then
-    "${PYTHON:-python3}" -m venv --clear "$target"
-    "$python" -m pip install --quiet --disable-pip-version-check --editable '.[test]'
-    echo "$wanted" >"$target/installed.txt"
-fi
+
+(
+    unset PREFIXD_GO_GATEWAY PREFIXD_RUST_GATEWAY
+    PYTHON_VERSION=3.13 ./install.sh oldest-python '.[test]'
+    "$folder/oldest-python/bin/python" "${pytest[@]}"
+) >"$folder/oldest-python.log" 2>&1 &
+oldest=$!
+trap 'wait' EXIT
 
 "$python" -m ruff format --check
 "$python" -m ruff check
 "$python" -m mypy
-"$python" -m pytest --strict-config -W error -p no:cacheprovider
+"$python" "${pytest[@]}"
+status=0
+wait "$oldest" || status=$?
+cat "$folder/oldest-python.log"
+[ "$status" -eq 0 ] || exit "$status"
 
 rm -rf "$target/dist" "$target/installed"
 "$python" -m build --no-isolation --outdir "$target/dist" >"$target/build.log" 2>&1 || { cat "$target/build.log"; exit 1; }

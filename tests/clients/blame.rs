@@ -1,4 +1,4 @@
-//! The rules of "Failed engines" in `docs/index/client-failover.md`.
+//! The rules of "Failed engines" in `docs/choose-reference.md`.
 
 use crate::choose::{choose_for, expect_engine, report, retry, with_names};
 use crate::driver::{Driver, Language};

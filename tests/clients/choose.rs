@@ -1,8 +1,8 @@
-//! The rules of "Choosing an engine" in `docs/index/client-failover.md`.
+//! The rules in `docs/choose-reference.md`.
 
 use crate::driver::{BLOCK_TOKENS, Driver, Language, each, unused_servers};
 use crate::failover::with_nodes;
-use crate::fake_gateway::{DRAINING, ENGINES, ENGINES_VERSION, engine};
+use crate::fake_gateway::{DRAINING, ENGINES, ENGINES_VERSION, MAX_BODY_BYTES, engine};
 use crate::fake_node::{Behavior, FakeNode, MAX_MESSAGE_BYTES};
 use futures::future::join_all;
 use prefixd_harness::cluster::WAIT_LIMIT;
@@ -137,37 +137,29 @@ pub async fn choices_follow_the_node_that_asks_for_them(languages: &[Language]) 
     .await;
 }
 
-pub async fn progress_reaches_the_node_that_answered(languages: &[Language]) {
-    with_nodes(languages, [Behavior::Healthy; 3], async |driver, nodes| {
-        let mut answered = Vec::new();
+pub async fn progress_leaves_a_node_that_has_become_silent(languages: &[Language]) {
+    with_nodes(languages, [Behavior::Healthy; 2], async |driver, nodes| {
+        nodes[1].set(Behavior::Silent);
+        let mut ids = Vec::new();
         for _ in 0..3 {
-            let answer = driver.call(choose("a")).await;
-            let node = nodes.iter().find(|node| answer["reason"] == node.address).unwrap();
-            answered.push((node, last_request_id(node)));
+            assert_eq!(driver.call(choose("a")).await["reason"], nodes[0].address, "the {} client", driver.client);
+            ids.push(last_request_id(&nodes[0]));
         }
         report(driver, "first_token").await;
+        wait_for_event(driver, &nodes[0], ids[2], Event::FirstToken, 0).await;
+
+        nodes[0].set(Behavior::Silent);
+        nodes[1].set(Behavior::Healthy);
         report(driver, "complete").await;
         report(driver, "cancel").await;
-        for (number, event) in
-            [(2, Event::FirstToken), (2, Event::Completed), (1, Event::Cancelled), (0, Event::Running)]
-        {
-            wait_for_event(driver, answered[number].0, answered[number].1, event, 0).await;
+        for (number, event) in [(2, Event::Completed), (1, Event::Cancelled), (0, Event::Running)] {
+            wait_for_event(driver, &nodes[1], ids[number], event, 0).await;
         }
-        for node in nodes {
-            for (_, progress) in node.gateway().progress {
-                let (chooser, _) = answered.iter().find(|(_, id)| *id == progress.request_id).unwrap();
-                assert_eq!(chooser.address, node.address, "the {} client", driver.client);
-            }
-        }
-        let (node, id) = answered[2];
-        let progress = node.gateway().progress.into_iter().filter(|(_, progress)| progress.request_id == id);
-        let events: Vec<_> = progress.map(|(_, progress)| progress.event()).filter(|e| *e != Event::Running).collect();
-        assert_eq!(events, [Event::FirstToken, Event::Completed], "the {} client", driver.client);
     })
     .await;
 }
 
-pub async fn a_cancelled_choice_ends_on_each_called_node(languages: &[Language]) {
+pub async fn a_cancelled_choice_is_reported(languages: &[Language]) {
     // Only a signal interrupts Python without asyncio, which has a test of its own.
     for language in languages.iter().filter(|language| !matches!(language, Language::Python)) {
         let nodes = join_all([Behavior::Silent; 2].map(FakeNode::start)).await;
@@ -179,10 +171,9 @@ pub async fn a_cancelled_choice_ends_on_each_called_node(languages: &[Language])
             assert!(began.elapsed() < WAIT_LIMIT, "the {} client doesn't call both nodes", driver.client);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
+        nodes[1].set(Behavior::Healthy);
         report(&mut driver, "interrupt").await;
-        for node in &nodes {
-            wait_for_event(&driver, node, last_request_id(node), Event::Cancelled, 0).await;
-        }
+        wait_for_event(&driver, &nodes[1], last_request_id(&nodes[0]), Event::Cancelled, 0).await;
     }
 }
 
@@ -203,7 +194,12 @@ pub async fn a_retry_names_another_engine(languages: &[Language]) {
             assert!(ids.insert(id), "the {} client repeated a request id", driver.client);
             expect_engine(driver, retry(status), next).await;
             wait_for_event(driver, &nodes[0], id, Event::Failed, status.into()).await;
+            let (_, failure) = nodes[0].gateway().progress.pop().unwrap();
+            assert_eq!(failure.is_retried, next.is_some(), "the {} client", driver.client);
         }
+        let attempts = nodes[0].gateway().choices.pop().unwrap().failed_attempts;
+        let attempts = Vec::from_iter(attempts.iter().map(|attempt| (&*attempt.replica_id, attempt.status)));
+        assert_eq!(attempts, [("e0", 429), ("e1", 503), ("e2", 0)], "the {} client", driver.client);
     })
     .await;
 }
@@ -323,7 +319,7 @@ async fn count_engines(driver: &mut Driver, choices: &[Value], rounds: usize) ->
 pub async fn a_body_that_is_too_large_gets_an_engine(languages: &[Language]) {
     with_nodes(languages, [Behavior::Healthy], async |driver, nodes| {
         expect_engine(driver, choose("a"), Some("e0")).await;
-        expect_fallback(driver, choose(&"x".repeat(MAX_MESSAGE_BYTES))).await;
+        expect_fallback(driver, choose(&"x ".repeat(MAX_MESSAGE_BYTES / 2))).await;
         assert_eq!(driver.call(choose("a")).await["reason"], nodes[0].address, "the {} client", driver.client);
     })
     .await;
@@ -334,6 +330,61 @@ pub async fn a_first_body_that_is_too_large_gets_an_engine(languages: &[Language
         expect_engine(driver, choose(&"x".repeat(MAX_MESSAGE_BYTES)), Some("e0")).await;
         let asked = &nodes[0].gateway().choices[0];
         assert_eq!((&*asked.model, asked.body.len(), asked.token_ids.len()), ("m", 0, 0), "{}", driver.client);
+    })
+    .await;
+}
+
+pub async fn the_last_pictures_of_a_large_body_are_shortened(languages: &[Language]) {
+    with_nodes(languages, [Behavior::Healthy], async |driver, nodes| {
+        expect_engine(driver, choose("a"), Some("e0")).await;
+        let picture =
+            |part: &str| format!("data:image/png;base64,{}", part.repeat(MAX_BODY_BYTES * 2 / 5 / part.len()));
+        let texts =
+            [picture("AAAA"), picture("BBBB"), picture(r"C\u002B\/"), picture("DDDD"), "Some words ".repeat(9_000)];
+        let content = format!(r#"["{}"]"#, texts.join(r#"",""#));
+        let body = format!(r#"{{"messages":[{{"role":"user","content":{content}}}],"model":"m"}}"#);
+        let answer = driver.call(json!({"op": "choose", "path": PATH, "body": body})).await;
+        assert_eq!(answer["reason"], nodes[0].address, "the {} client", driver.client);
+
+        let sent: Value = serde_json::from_slice(&nodes[0].gateway().choices[1].body).unwrap();
+        let sent = sent["messages"][0]["content"].as_array().unwrap();
+        let is_whole: Vec<_> = sent.iter().zip(&texts).map(|(sent, text)| sent == text).collect();
+        assert_eq!(is_whole, [true, true, false, false, true], "the {} client", driver.client);
+    })
+    .await;
+}
+
+pub async fn the_usage_is_sent_with_the_end(languages: &[Language]) {
+    with_nodes(languages, [Behavior::Healthy], async |driver, nodes| {
+        expect_engine(driver, choose("a"), Some("e0")).await;
+        report(driver, "complete").await;
+        wait_for_event(driver, &nodes[0], last_request_id(&nodes[0]), Event::Completed, 0).await;
+        let (_, end) = nodes[0].gateway().progress.pop().unwrap();
+        assert_eq!(
+            (end.prompt_tokens, end.cached_tokens, end.output_tokens),
+            (48, Some(16), Some(8)),
+            "the {} client",
+            driver.client
+        );
+    })
+    .await;
+}
+
+pub async fn only_a_second_late_answer_for_a_long_prompt_is_an_outage(languages: &[Language]) {
+    with_nodes(languages, [Behavior::Healthy], async |driver, nodes| {
+        let long_prompt = choose(&"word ".repeat(20_000));
+        expect_engine(driver, choose("a"), Some("e0")).await;
+        nodes[0].set(Behavior::Silent);
+        expect_fallback(driver, long_prompt.clone()).await;
+        nodes[0].set(Behavior::Healthy);
+        assert_eq!(driver.call(choose("a")).await["reason"], nodes[0].address, "the {} client", driver.client);
+
+        nodes[0].set(Behavior::Silent);
+        let began = Instant::now();
+        for _ in 0..20 {
+            expect_fallback(driver, long_prompt.clone()).await;
+        }
+        assert!(began.elapsed() < 2 * STALL_LIMIT, "the {} client took {:?}", driver.client, began.elapsed());
     })
     .await;
 }

@@ -1,4 +1,4 @@
-//! The rules of `docs/index/client-failover.md`, with nodes that are stale, silent or slow.
+//! The rules of `docs/contributing/client-failover.md`, with nodes that are stale, silent or slow.
 
 use crate::driver::{BLOCK_TOKENS, Driver, Language, prompt};
 use crate::fake_node::{Behavior, FakeNode, ProxyFailure};

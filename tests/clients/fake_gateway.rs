@@ -8,6 +8,10 @@ use std::collections::HashMap;
 pub const ENGINES: [&str; 3] = ["e0", "e1", "e2"];
 /// Version of the list of engines.
 pub const ENGINES_VERSION: u64 = 7;
+/// The largest body that a node announces.
+pub const MAX_BODY_BYTES: usize = 1_000_000;
+/// Time between the calls of a waiting request.
+pub const PAUSE_MS: u32 = 100;
 /// With this refusal, the node lists no engine, but still names `e1`.
 pub const DRAINING: &str = "draining";
 
@@ -25,13 +29,25 @@ pub struct FakeGateway {
     pub owner: Option<&'static str>,
     /// True if the node asks for the next call.
     pub is_preferred: bool,
+    /// Number of the next calls whose request has to wait, unless its time is up.
+    pub waits: usize,
 }
 
 impl FakeGateway {
     /// Answers Choose, with `reason` as the reason for an engine.
     pub fn choose(&mut self, message: &[u8], reason: &str) -> ChooseResponse {
-        let request = ChooseRequest::decode(message).unwrap();
+        let mut request = ChooseRequest::decode(message).unwrap();
         self.choices.push(request.clone());
+        if request.waiting_request_id != 0 {
+            let Some(whole) = self.choices.iter().find(|whole| whole.request_id == request.waiting_request_id) else {
+                return ChooseResponse { reason: "unknown_request".to_owned(), ..Default::default() };
+            };
+            request = whole.clone();
+        }
+        if self.waits > 0 && request.waited_ms < request.max_wait_ms() {
+            self.waits -= 1;
+            return ChooseResponse { reason: "cache".to_owned(), retry_after_ms: PAUSE_MS, ..Default::default() };
+        }
         if let Some(refusal) = self.refusal {
             let engine = (refusal == DRAINING).then(|| engine("e1"));
             return ChooseResponse { engine, reason: refusal.to_owned(), ..Default::default() };
@@ -54,6 +70,8 @@ impl FakeGateway {
             engines_version: ENGINES_VERSION,
             engines: if request.known_engines_version == ENGINES_VERSION { Vec::new() } else { engines },
             prefer_this_node: self.is_preferred,
+            max_body_bytes: MAX_BODY_BYTES as u32,
+            retry_after_ms: 0,
         }
     }
 

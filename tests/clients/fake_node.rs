@@ -107,6 +107,15 @@ impl FakeNode {
         self.gateway.lock().unwrap().is_preferred = is_preferred;
     }
 
+    /// Sets how many of the next calls of Choose are told to wait.
+    pub fn set_waits(&self, count: usize) {
+        self.gateway.lock().unwrap().waits = count;
+    }
+
+    pub fn forget_choices(&self) {
+        self.gateway.lock().unwrap().choices.clear();
+    }
+
     /// Returns the choices and the progress that the node has received.
     pub fn gateway(&self) -> FakeGateway {
         self.gateway.lock().unwrap().clone()

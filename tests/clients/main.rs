@@ -12,8 +12,10 @@ mod fake_node;
 mod faults;
 mod hashes;
 mod names;
+mod page;
 mod reporters;
 mod timeouts;
+mod waits;
 
 /// Declares a test of each case for some languages.
 macro_rules! cases {
@@ -29,7 +31,7 @@ macro_rules! cases {
             cases!($(#[$attribute])* blame::the_statuses_of_a_request_decide_the_blame, $languages);
             cases!($(#[$attribute])* blame::two_dead_engines_fail_one_request_that_retries_once, $languages);
             cases!($(#[$attribute])* choose::a_body_that_is_too_large_gets_an_engine, $languages);
-            cases!($(#[$attribute])* choose::a_cancelled_choice_ends_on_each_called_node, $languages);
+            cases!($(#[$attribute])* choose::a_cancelled_choice_is_reported, $languages);
             cases!($(#[$attribute])* choose::a_choice_sends_the_unchanged_request, $languages);
             cases!($(#[$attribute])* choose::a_choice_that_times_out_ends_on_its_node, $languages);
             cases!($(#[$attribute])* choose::a_first_body_that_is_too_large_gets_an_engine, $languages);
@@ -38,13 +40,16 @@ macro_rules! cases {
             cases!($(#[$attribute])* choose::an_outage_delays_few_requests, $languages);
             cases!($(#[$attribute])* choose::choices_follow_the_node_that_asks_for_them, $languages);
             cases!($(#[$attribute])* choose::engines_that_the_nodes_rule_out_get_no_request, $languages);
+            cases!($(#[$attribute])* choose::only_a_second_late_answer_for_a_long_prompt_is_an_outage, $languages);
             cases!($(#[$attribute])* choose::overlapping_attempts_have_the_same_request_id, $languages);
-            cases!($(#[$attribute])* choose::progress_reaches_the_node_that_answered, $languages);
+            cases!($(#[$attribute])* choose::progress_leaves_a_node_that_has_become_silent, $languages);
             cases!($(#[$attribute])* choose::stalled_progress_delays_no_request, $languages);
             cases!($(#[$attribute])* choose::the_allowed_engines_serve_with_an_old_node, $languages);
             cases!($(#[$attribute])* choose::the_allowed_engines_serve_without_any_node, $languages);
             cases!($(#[$attribute])* choose::the_fallback_spreads_the_requests_of_each_model, $languages);
             cases!($(#[$attribute])* choose::the_known_engines_serve_while_no_node_answers, $languages);
+            cases!($(#[$attribute])* choose::the_last_pictures_of_a_large_body_are_shortened, $languages);
+            cases!($(#[$attribute])* choose::the_usage_is_sent_with_the_end, $languages);
             cases!($(#[$attribute])* events::a_copy_is_exact_after_a_wipe, $languages);
             cases!($(#[$attribute])* events::a_wipe_before_the_first_event_is_a_gap, $languages);
             cases!($(#[$attribute])* events::events_arrive_once_and_in_order_while_nodes_fail, $languages);
@@ -71,6 +76,10 @@ macro_rules! cases {
             cases!($(#[$attribute])* timeouts::an_overload_is_no_outage, $languages);
             cases!($(#[$attribute])* timeouts::the_calls_of_a_choice_share_its_timeout, $languages);
             cases!($(#[$attribute])* timeouts::the_default_timeouts_are_equal, $languages);
+            cases!($(#[$attribute])* waits::a_request_gets_an_engine_at_its_limit, $languages);
+            cases!($(#[$attribute])* waits::a_request_waits_beyond_the_timeout_and_sends_its_body_once, $languages);
+            cases!($(#[$attribute])* waits::a_waiting_request_falls_back_when_no_node_answers, $languages);
+            cases!($(#[$attribute])* waits::a_waiting_request_moves_to_another_node_with_its_id_and_its_time, $languages);
         }
     };
     ($(#[$attribute:meta])* $file:ident::$case:ident, $languages:expr) => {

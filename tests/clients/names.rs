@@ -1,4 +1,4 @@
-//! The rules of "Allowed and excluded engines" in `docs/index/client-failover.md`.
+//! The rules of "Allowed and excluded engines" in `docs/choose-reference.md`.
 
 use crate::choose::{choose_for, expect_engine, retry, with_names};
 use crate::driver::{Driver, Language};

@@ -1,4 +1,4 @@
-//! The promises of `docs/index/write-a-producer.md`, on one node.
+//! The promises of `docs/write-a-producer.md`, on one node.
 
 use crate::driver::{BLOCK_TOKENS, Driver, Language, each, prompt, servers, start_one_node, wipe};
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! The rules of "Timeouts" in `docs/index/client-failover.md`, and what counts as an outage.
+//! The rules of "Timeouts" in `docs/choose-reference.md`, and what counts as an outage.
 
 use crate::choose::{choose, expect_engine, expect_fallback, report, retry};
 use crate::driver::{BLOCK_TOKENS, Driver, Language};

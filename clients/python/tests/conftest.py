@@ -55,9 +55,9 @@ def start_node(folder: Path, grpc: str = "127.0.0.1:0") -> Node:
     return Node(process, json.loads(file.read_text()))
 
 
-def is_ready(address: str) -> bool:
+def is_ready(address: str, path: str = "/readyz") -> bool:
     try:
-        with urllib.request.urlopen(f"http://{address}/readyz", timeout=5) as response:
+        with urllib.request.urlopen(f"http://{address}{path}", timeout=5) as response:
             return bool(response.status == 200)
     except urllib.error.HTTPError as error:
         error.close()
@@ -76,11 +76,11 @@ def write_certificate(folder: Path) -> bytes:
     return (folder / "certificate").read_bytes()
 
 
-def wait_until(what: str, condition: Callable[[], object]) -> None:
+def wait_until(what: str, condition: Callable[[], object], timeout_s: float = START_TIMEOUT_S) -> None:
     """Waits for a condition."""
-    end = time.monotonic() + START_TIMEOUT_S
+    end = time.monotonic() + timeout_s
     while not condition():
-        assert time.monotonic() < end, f"not after {START_TIMEOUT_S} s: {what}"
+        assert time.monotonic() < end, f"not after {timeout_s} s: {what}"
         time.sleep(0.02)
 
 

@@ -33,6 +33,7 @@ class Driver:
         self.events: Any = None
         # Open requests. Operations apply to the last one.
         self.requests: list[Any] = []
+        self.wait_reasons: list[str] = []
         self.background_choice: Any = None
 
     def hashes(self, tokens: list[int], adapter: str = "") -> dict[str, Any]:
@@ -93,9 +94,13 @@ class Driver:
         events = [self._result(anext(self.events) if self.is_async else next(self.events)) for _ in range(count)]
         return {"events": [[event.type.name, event.replica_id, event.prefix_hash.hex()] for event in events]}
 
-    def choose(self, path: str, body: str, **names: list[str]) -> dict[str, Any]:
-        self.requests.append(self._in_loop(lambda: self.client.choose(body, path, **names)))
+    def choose(self, path: str, body: str, max_wait_ms: int | None = None, **names: list[str]) -> dict[str, Any]:
+        waiting = {"max_wait": max_wait_ms and max_wait_ms / 1000, "on_wait": lambda _, reason: self.wait_reasons.append(reason)}
+        self.requests.append(self._in_loop(lambda: self.client.choose(body, path, **waiting, **names)))
         return self._describe()
+
+    def wait(self) -> dict[str, Any]:
+        return {"waited_ms": int(1000 * self.requests[-1].waited), "reasons": self.wait_reasons}
 
     def start_choose(self, path: str, body: str) -> dict[str, Any]:
         """Only for asyncio. `test_choose.py` interrupts the other client."""
@@ -123,6 +128,7 @@ class Driver:
         return {"ok": True}
 
     def complete(self) -> dict[str, Any]:
+        self.requests[-1].set_usage(48, 16, 8)
         self._in_loop(self.requests.pop().complete)
         return {"ok": True}
 
@@ -175,6 +181,7 @@ def answers(lines: Iterator[str]) -> Iterator[dict[str, Any]]:
         "choose": driver.choose,
         "start_choose": driver.start_choose,
         "interrupt": driver.interrupt,
+        "wait": driver.wait,
         "fail": driver.fail,
         "first_token": driver.first_token,
         "retry": driver.retry,

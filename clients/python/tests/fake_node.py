@@ -44,7 +44,9 @@ class FakeNode(grpc.GenericRpcHandler):
     released: threading.Event = field(default_factory=threading.Event)
 
     def __post_init__(self) -> None:
-        self._server = grpc.server(ThreadPoolExecutor(16), handlers=[self], maximum_concurrent_rpcs=self.max_calls)
+        # Like a node, the server accepts the pings of idle clients.
+        options = [("grpc.http2.max_ping_strikes", 0)]
+        self._server = grpc.server(ThreadPoolExecutor(16), handlers=[self], options=options, maximum_concurrent_rpcs=self.max_calls)
         if self.credentials is None:
             port = self._server.add_insecure_port("127.0.0.1:0")
         else:
@@ -56,7 +58,7 @@ class FakeNode(grpc.GenericRpcHandler):
         self.released.set()
         self._server.stop(None).wait()
 
-    def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
+    def service(self, details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[Any, Any] | None":
         name = details.method.rsplit("/", 1)[1]
         if name == "StreamCacheEvents":
             return grpc.unary_stream_rpc_method_handler(

@@ -163,11 +163,13 @@ async def engine_of(client: Any, **keywords: Any) -> Any:
 
 
 async def test_a_response_id_ends_the_delay_of_its_batch(client: Any, scripted: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_progress, "_BATCH_DELAY_S", 40)
+    monkeypatch.setattr(_progress, "_BATCH_INTERVAL_S", 400)
     async with choose(client, BODY, CHAT) as request:
         request.first_token()
+        await until(lambda: len(events(scripted)) == 1)
         await engine_of(client)
-        assert events(scripted) == []
+        await engine_of(client)
+        assert len(events(scripted)) == 1, "only the first report is sent at once"
         request.response_id = "resp_1"
     await until(lambda: "resp_1" in [report.response_id for report in progress(scripted)])
 

@@ -1,5 +1,6 @@
 """Clients in the child of a fork. Each parent is a process of its own, because the tests' process has gRPC servers."""
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -7,6 +8,8 @@ from collections.abc import Callable
 
 import grpc
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 from google.protobuf.message import Message
 
 from prefixd._proto import gateway_pb2 as pb
@@ -15,7 +18,7 @@ from tests.test_choose import choices, events, first_engine
 
 PROGRAM = """
 import asyncio, os, sys
-from prefixd import AsyncClient, Client
+from prefixd import AsyncClient, Client, Transport
 
 settings = dict(servers=sys.argv[1], lookup_timeout=10, timeout=10)
 
@@ -102,3 +105,15 @@ def test_an_inherited_reporter_raises_an_error(scripted: FakeNode) -> None:
     before = "reporter = Client(**settings).report_engine('r', 'm', block_tokens=16)"
     (error,) = run(scripted, before, "reporter.close(); reporter.clear()", "reporter.clear()")
     assert "call report_engine after the fork" in error
+
+
+async def test_a_child_does_not_read_from_the_connections_of_its_parents_transport(scripted: FakeNode) -> None:
+    async def name_connection(request: web.BaseRequest) -> web.Response:
+        return web.Response(text=str(request.get_extra_info("peername")))
+
+    async with RawTestServer(name_connection) as engine:
+        scripted.answer = lambda *_: pb.ChooseResponse(engine=pb.Engine(replica_id="a", url=f"http://127.0.0.1:{engine.port}"))
+        ask = "print(http.get('http://prefixd/v1/models').text, flush=True)"
+        before = f"import httpx2; http = httpx2.Client(transport=Transport(Client(**settings))); {ask}"
+        of_parent, of_child, _ = await asyncio.to_thread(run, scripted, before, ask, ask)
+    assert of_child != of_parent

@@ -18,7 +18,7 @@ PACKAGE = Path(prefixd.__file__).parent
 def test_generated_code_is_current(tmp_path: Path) -> None:
     subprocess.run([sys.executable, Path(__file__).parents[1] / "generate.py", tmp_path], check=True)
     made = {path.relative_to(tmp_path): path.read_text() for path in tmp_path.rglob("*.py*") if path.is_file()}
-    assert len(made) == 11
+    assert len(made) == 13
     for path, text in made.items():
         assert (PACKAGE / path).read_text() == text, f"run generate.py: {path} is old"
 

@@ -1,4 +1,4 @@
-"""Runs the configuration for plain gRPC stubs in docs/index/contract.md."""
+"""Runs the configuration for plain gRPC stubs in docs/grpc-api.md."""
 
 import re
 import threading
@@ -32,7 +32,7 @@ class BadNode(grpc.GenericRpcHandler):
         self._stopped.set()
         self._server.stop(None).wait()
 
-    def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any]:
+    def service(self, details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[Any, Any]":
         if details.method == "/grpc.health.v1.Health/Watch":
             return grpc.unary_stream_rpc_method_handler(self._watch)
         return grpc.unary_unary_rpc_method_handler(self._fail)
@@ -48,7 +48,7 @@ class BadNode(grpc.GenericRpcHandler):
 
 def documented_channel(addresses: list[str]) -> Any:
     """Returns the channel of the page's example, with these nodes instead of the Service."""
-    page = (ROOT / "docs/index/contract.md").read_text()
+    page = (ROOT / "docs/grpc-api.md").read_text()
     (example,) = re.findall(r"^```python\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
     example = example.replace("dns:///prefixd-grpc:9090", "ipv4:" + ",".join(addresses))
     example = example.replace("options=[", 'options=[("grpc.default_authority", "prefixd"),')

@@ -40,21 +40,22 @@ def test_examples_print_what_they_say(node: Node, tmp_path: Path, monkeypatch: p
     monkeypatch.chdir(tmp_path)
     Path("ca.pem").touch()
     names = run_examples(ROOT / "clients/python/README.md", node)
-    for name in ("engine", "client", "router"):
+    for name in ("engine", "client", "router", "anthropic"):
         names[name].close()  # type: ignore[attr-defined]
 
 
 def test_the_examples_for_a_producer_print_what_they_say(node: Node) -> None:
-    run_examples(ROOT / "docs/index/write-a-producer.md", node)
+    run_examples(ROOT / "docs/write-a-producer.md", node)
 
 
-def test_the_example_for_a_gateway_routes_a_request(node: Node, unused_address: str) -> None:
-    command = [BINARY, "simulated-engine", f"--addr={unused_address}", f"--server={node.grpc}", "--tenant=write-a-gateway"]
-    with subprocess.Popen(command) as engine, prefixd.Client(node.grpc, tenant="write-a-gateway") as client:
+@pytest.mark.parametrize("page", ["write-a-gateway", "choose-reference"])
+def test_the_example_for_a_gateway_routes_a_request(node: Node, unused_address: str, page: str) -> None:
+    command = [BINARY, "simulated-engine", f"--addr={unused_address}", f"--server={node.grpc}", f"--tenant={page}"]
+    with subprocess.Popen(command) as engine, prefixd.Client(node.grpc, tenant=page) as client:
         try:
             wait_until("the engine is registered", lambda: client.list_engines("simulated"))
-            wait_until_choosable(node, "write-a-gateway", "simulated", [client.list_engines("simulated")[0].replica_id])
-            run_examples(ROOT / "docs/index/write-a-gateway.md", node, unused_address)
+            wait_until_choosable(node, page, "simulated", [client.list_engines("simulated")[0].replica_id])
+            run_examples(ROOT / f"docs/{page}.md", node, unused_address)
         finally:
             engine.kill()
 

@@ -1,6 +1,7 @@
 """Client of prefixd, the index of which inference engine has the beginning of a prompt in its KV cache.
 
-Gateways get an engine from `Client.choose`, and engines report with `Client.report_engine`.
+`Transport` routes the requests of httpx and of the SDKs that use it, `Client.choose` names the engine for any other HTTP client, and
+engines report with `Client.report_engine`.
 `AsyncClient` has the same methods as `Client` for asyncio.
 """
 
@@ -8,12 +9,15 @@ from prefixd._async_client import AsyncClient
 from prefixd._async_request import AsyncChosenRequest
 from prefixd._async_route_client import AsyncRouteClient
 from prefixd._async_streams import AsyncSubscription
+from prefixd._async_transport import AsyncTransport
 from prefixd._chooser import EngineChooser, InFlightRequest
 from prefixd._client import Client
+from prefixd._exchange_rules import ChooseOptions
 from prefixd._reporter import AsyncEngineReporter, EngineReporter
 from prefixd._request import ChosenRequest
 from prefixd._route_client import RouteClient
 from prefixd._streams import Subscription
+from prefixd._transport import Transport
 from prefixd.errors import NoEngineError, PrefixdError, RefusedError, ReplacedError, UnavailableError
 from prefixd.fingerprint import block_hashes
 from prefixd.results import (
@@ -42,9 +46,11 @@ __all__ = [
     "AsyncEngineReporter",
     "AsyncRouteClient",
     "AsyncSubscription",
+    "AsyncTransport",
     "CacheEvent",
     "CacheState",
     "CacheTier",
+    "ChooseOptions",
     "ChosenRequest",
     "Client",
     "Engine",
@@ -68,6 +74,7 @@ __all__ = [
     "Route",
     "RouteClient",
     "Subscription",
+    "Transport",
     "UnavailableError",
     "block_hashes",
 ]

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable, Mapping
 from functools import partial
 from types import TracebackType
-from typing import Any
+from typing import Any, Self
 
 from prefixd._config import Token, bearer
 from prefixd._health import Kind, NodeHealth
@@ -51,7 +51,7 @@ class AsyncRouteClient:
         self._http = httpx.AsyncClient(verify=tls or True, trust_env=False)
         self._failures = (httpx.HTTPError, ValueError, LookupError, TimeoutError)
 
-    async def __aenter__(self) -> AsyncRouteClient:
+    async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:

@@ -6,7 +6,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator
 from types import TracebackType
-from typing import Any
+from typing import Any, Self
 
 import grpc
 
@@ -32,7 +32,7 @@ class AsyncSubscription[Item](ABC):
         self._openings = 0
         self._is_closed = False
 
-    async def __aenter__(self) -> AsyncSubscription[Item]:
+    async def __aenter__(self) -> Self:
         self._stream = await self._open()
         return self
 

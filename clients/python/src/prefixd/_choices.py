@@ -24,6 +24,9 @@ from prefixd.results import CacheTier, Engine, ReplicaScore, Route
 
 _OUTAGE_PAUSE_S = 1.0
 """Time for which requests skip the nodes after none of them has answered."""
+_LONG_PROMPT_BYTES = 64 << 10
+"""A call with a prompt of this size may be late on healthy nodes, so its failure alone is no outage."""
+_DEFAULT_MAX_BODY_BYTES = (8 << 20) - (128 << 10)
 _EMPTY_CLUSTER_S = 60.0
 """Time after their last listing for which engines serve although the nodes know none. An emptied cluster learns them again."""
 _REASONS_WITHOUT_ENGINES = ("unknown_model", "no_healthy_engine", "none_allowed")
@@ -40,7 +43,7 @@ _MODEL = re.compile(rb'"model"\s*:\s*"([^"\\]{1,256})"')
 
 
 @dataclass(slots=True)
-class _Model:
+class Model:
     """The last known engines of a model; none if the nodes have ruled them out."""
 
     engines: list[Engine] = field(default_factory=list)
@@ -66,23 +69,23 @@ class Choices:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._models: dict[tuple[str, str, str], _Model] = {}
+        self._models: dict[tuple[str, str, str], Model] = {}
         # By the hash of the model's key. Users can name any model, which must not displace the known engines.
         self._choosers: dict[int, EngineChooser] = {}
         # During an outage, the time at which the next request tries the nodes, and the last error.
         self._outage: tuple[float, str] | None = None
+        self._was_unanswered = False
+        self.max_body_bytes = _DEFAULT_MAX_BODY_BYTES
+        """Size of the largest body that the nodes accept."""
         self.failures = Failures()
         self.logged_at = -math.inf
         """Time of the last warning about a failed call."""
         _forks.watch(self)
 
-    def known_model(self, call: pb.ChooseRequest) -> _Model:
-        """Returns the known engines of the model that a call seems to name."""
-        # To parse a long body would cost more than the call. A wrong guess only makes the node send its list.
-        guess = None if call.model else _MODEL.search(call.body)
-        name = guess[1].decode(errors="replace") if guess else call.model
+    def known_model(self, call: pb.ChooseRequest, guessed_name: str) -> Model:
+        """Returns the known engines of the model that a call seems to name. A wrong guess only makes the node send its list."""
         with self._lock:
-            return self._models.get((call.tenant_id, call.pool, name)) or _Model()
+            return self._models.get((call.tenant_id, call.pool, call.model or guessed_name)) or Model()
 
     def avoided(self, call: pb.ChooseRequest, excluded: Collection[str], failures: RequestFailures) -> list[str]:
         """Returns the engines that the next attempt of a request avoids."""
@@ -91,7 +94,7 @@ class Choices:
             return []
         key = _model_key(call, {} if call.model else _parse(call.body))
         with self._lock:
-            known = self._models.get(key, _Model()).engines
+            known = self._models.get(key, Model()).engines
         return failures.avoided(suspects, known, call.allowed_engines, excluded)
 
     def outage(self, timeout_s: float) -> UnavailableError | None:
@@ -105,20 +108,23 @@ class Choices:
             self._outage = (time.monotonic() + timeout_s, message)
             return None
 
-    def record_call(self, outage: PrefixdError | None) -> None:
-        """Begins an outage with its error, or ends it."""
+    def record_call(self, error: PrefixdError | None, prompt_bytes: int) -> None:
+        """Begins or ends an outage. `error` is set if no node has answered a call with a prompt of this size."""
         with self._lock:
-            self._outage = None if outage is None else (time.monotonic() + _OUTAGE_PAUSE_S, str(outage))
+            is_outage = error is not None and (self._was_unanswered or prompt_bytes < _LONG_PROMPT_BYTES)
+            self._was_unanswered = error is not None
+            self._outage = (time.monotonic() + _OUTAGE_PAUSE_S, str(error)) if is_outage else None
 
-    def learn(self, call: pb.ChooseRequest, response: pb.ChooseResponse, node: Target, known: _Model) -> None:
+    def learn(self, call: pb.ChooseRequest, response: pb.ChooseResponse, node: Target, known: Model) -> None:
         """Keeps, confirms or forgets the engines of a model. `known` has the version that the call has sent."""
         now = time.monotonic()
+        self.max_body_bytes = response.max_body_bytes or self.max_body_bytes
         preferred = node if response.prefer_this_node else None
         if response.engines:
             key = _model_key(call, _parse(call.body))
             engines = [_messages.engine(engine) for engine in response.engines]
             with self._lock:
-                _store(self._models, key, _Model(engines, response.engines_version, now, preferred))
+                _store(self._models, key, Model(engines, response.engines_version, now, preferred))
         elif response.engines_version != 0:
             known.listed_at = now
             known.preferred_node = preferred
@@ -129,7 +135,7 @@ class Choices:
                 if model is None or (response.HasField("engine") and model.version == 0):
                     return
                 if response.reason != "no_engine" or now >= model.listed_at + _EMPTY_CLUSTER_S:
-                    self._models[key] = _Model()
+                    self._models[key] = Model()
 
     def learn_registered(self, tenant: str, name: str, engines: list[Engine]) -> None:
         """Keeps the registered engines of a model, unless `Choose` has listed its engines or has ruled them out.
@@ -140,12 +146,12 @@ class Choices:
         with self._lock:
             old = self._models.get(key)
             if engines and (old is None or (old.version == 0 and old.engines and old.engines != engines)):
-                _store(self._models, key, _Model(engines, 0, time.monotonic()))
+                _store(self._models, key, Model(engines, 0, time.monotonic()))
 
     def known_engines(self, tenant: str, name: str) -> list[Engine]:
         """Returns the last known engines of a model."""
         with self._lock:
-            return list(self._models.get((tenant, "", name), _Model()).engines)
+            return list(self._models.get((tenant, "", name), Model()).engines)
 
     def fall_back(self, call: pb.ChooseRequest, excluded: Collection[str], avoided: Collection[str]) -> Fallback | None:
         """Chooses among the last known engines, and an avoided one only if no other is left. Returns None if none is left."""
@@ -154,7 +160,7 @@ class Choices:
         tokens = _stand_in_tokens(call)
         conversation = _conversation(call, body)
         with self._lock:
-            listed, unlisted = allowed_engines(self._models.get(key, _Model()).engines, call.allowed_engines)
+            listed, unlisted = allowed_engines(self._models.get(key, Model()).engines, call.allowed_engines)
             left = Names(excluded).without_excluded(listed or unlisted)
             engines = {engine.replica_id: engine for engine in Names(avoided).without_excluded(left) or left}
             if not engines:
@@ -183,6 +189,12 @@ class Choices:
         self._outage = None
 
 
+def guess_model(body: bytes) -> str:
+    """Returns the model that a body seems to name. To parse a long body would cost more than the call."""
+    guess = _MODEL.search(body)
+    return guess[1].decode(errors="replace") if guess else ""
+
+
 def drop_body(call: pb.ChooseRequest) -> None:
     """Replaces the body of a call with the name of its model."""
     call.model = _model_name(call, _parse(call.body)).encode(errors="replace").decode()
@@ -201,7 +213,7 @@ def _parse(body: bytes) -> dict[str, Any]:
     """Returns the fields of a body; none if it is invalid."""
     try:
         fields = json.loads(body)
-    except ValueError, RecursionError:
+    except (ValueError, RecursionError):
         return {}
     return fields if isinstance(fields, dict) else {}
 

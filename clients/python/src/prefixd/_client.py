@@ -6,20 +6,22 @@ import logging
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from types import TracebackType
+from typing import Self
 
 import grpc
 from google.protobuf.message import Message
 
-from prefixd import _forks, _messages
+from prefixd import _forks, _messages, _token_ids
 from prefixd._choices import Choices
 from prefixd._cluster import Cluster
-from prefixd._config import Config, Token, parse_servers
+from prefixd._config import MAX_WAIT, Config, Token, parse_servers
 from prefixd._progress import Progress
 from prefixd._proto import gateway_pb2 as gateway_pb
 from prefixd._proto import inferencecache_pb2 as pb
 from prefixd._reporter import EngineReporter
 from prefixd._request import ChosenRequest
 from prefixd._streams import EventSubscription, MetricSubscription, Subscription
+from prefixd._waits import WaitCallback
 from prefixd.errors import PrefixdError, RefusedError
 from prefixd.results import CacheEvent, CacheState, CacheTier, Engine, EventType, Media, Metric, Position, Role, Route
 
@@ -41,6 +43,8 @@ class Client:
         lookup_timeout: Longest duration of a lookup or of a choice in seconds, with all attempts.
         timeout: Longest duration of another read.
         write_timeout: Longest duration of a report.
+        max_wait: Longest time for which a request of `choose` waits in the queue; 0 turns waiting off. The default is below
+            the minute after which load balancers commonly close a silent connection.
     """
 
     def __init__(
@@ -54,15 +58,17 @@ class Client:
         lookup_timeout: float = 0.5,
         timeout: float = 2.0,
         write_timeout: float = 15.0,
+        max_wait: float = MAX_WAIT,
     ) -> None:
-        self._config = Config(parse_servers(servers), tenant, hash_scheme, token, credentials, lookup_timeout, timeout, write_timeout)
+        addresses = parse_servers(servers)
+        self._config = Config(addresses, tenant, hash_scheme, token, credentials, lookup_timeout, timeout, write_timeout, max_wait)
         self._cluster = Cluster(self._config)
         self._choices = Choices()
         self._progress = Progress(self._cluster)
         self._logged = -_REPEAT_LOG_S
         _forks.watch(self)
 
-    def __enter__(self) -> Client:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -85,11 +91,20 @@ class Client:
         exclude: Iterable[str] = (),
         pool: str = "",
         tenant: str | None = None,
+        max_wait: float | None = None,
+        on_wait: WaitCallback | None = None,
+        client: str = "",
+        weight: int = 1,
+        priority: int = 0,
+        session: str = "",
+        log_id: str = "",
+        traceparent: str = "",
     ) -> ChosenRequest:
         """Chooses the engine for a request, by the engines' caches and the load of all gateways. Use it in a `with` statement.
 
         It never fails because of the cluster or of the prompt. If the nodes can't choose within `lookup_timeout`, the client
         chooses among the last known engines of the model, or else among `engines`. If they rule out all engines, there is none.
+        While the engines have no room, the request waits in the queue.
 
         Args:
             body: Unchanged JSON body of a chat, a completion, or a request to the Responses or Messages API.
@@ -102,28 +117,40 @@ class Client:
             exclude: Engines that must not be chosen, named in the same ways.
             pool: Pool of the nodes' `--engines`, if it isn't the default pool.
             tenant: Tenant of the request, if it isn't that of the client.
+            max_wait: Longest wait in the queue, if it isn't that of the client.
+            on_wait: Is called with the seconds so far and the reason, at least every 2 seconds while the request waits.
+            client: Name of the user, key or job that has sent the request. Clients with a backlog share the engines.
+                It appears in the nodes' logs and metrics, so it must not be a secret.
+            weight: That client's share, from 1 to 255.
+            priority: From -255 to 255. Requests with a higher priority leave the queue first.
+            session: Name of the request's session, for the policy `sticky`.
+            log_id: The id under which the nodes record the request, such as its header `x-request-id`.
+            traceparent: The request's header of that name.
         """
         if isinstance(engines, str) or isinstance(exclude, str):
             raise TypeError("engines and exclude are lists of names")
         if isinstance(body, Mapping):
             body = json.dumps(dict(body))
+        body = body.encode(errors="replace") if isinstance(body, str) else bytes(body)
         call = gateway_pb.ChooseRequest(
             tenant_id=self._config.tenant if tenant is None else tenant,
             path=_valid_text(path),
-            body=body.encode(errors="replace") if isinstance(body, str) else bytes(body),
+            body=body,
             model=_valid_text(model),
             cache_salt=_valid_text(cache_salt),
             allowed_engines=engines,
             pool=pool,
+            client=_valid_text(client),
+            weight=min(max(weight, 1), 255),
+            priority=min(max(priority, -255), 255),
+            session=_valid_text(session),
+            log_id=_valid_text(log_id),
+            traceparent=_valid_text(traceparent),
         )
-        try:
-            call.token_ids.extend(token_ids)
-        except TypeError, ValueError:
-            # Prompts come from users, and it is the engine that rejects invalid token ids.
-            call.ClearField("token_ids")
-        request = ChosenRequest(self._cluster, self._choices, self._progress, call, exclude)
+        _token_ids.add_to_choice(call, token_ids)
+        request = ChosenRequest(self._cluster, self._choices, self._progress, call, body, exclude)
         if engines is None or call.allowed_engines:
-            request._choose()
+            request._choose(self._config.max_wait if max_wait is None else max_wait, on_wait)
         else:
             # The nodes would take the empty list for no limit.
             request.reason = "none_allowed"
@@ -193,7 +220,6 @@ class Client:
                 slo=pb.SLO(ttft_ms=ttft_ms),
                 block_hashes=block_hashes,
                 block_token_counts=[block_tokens or 0] * len(block_hashes or ()),
-                token_ids=token_ids,
                 prompt_text=prompt_text,
                 adapter_id=adapter,
                 max_replicas=max_replicas,
@@ -201,13 +227,14 @@ class Client:
                 media=[pb.Media(id=item.id, offset=item.offset, length=item.length) for item in media or ()],
                 count_gpu_tokens=count_gpu_tokens,
             )
+            encoded = _token_ids.encode_lookup(request, () if token_ids is None else token_ids)
         except (AttributeError, TypeError, ValueError) as error:
             # Prompts come from users, for instance with token ids that are texts, or texts that are no valid Unicode.
             return Route(error=RefusedError(f"the request has invalid values: {error}"))
         if timeout is None:
             timeout = self._config.lookup_timeout
         try:
-            response, headers, node = self._cluster.call(_messages.LOOKUP_ROUTE, request, timeout)
+            response, headers, node = self._cluster.call(_messages.LOOKUP_ROUTE, encoded, timeout)
         except PrefixdError as error:
             self._warn("a lookup failed, so requests are routed without prefixd", error)
             return Route(error=error)

@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from types import ModuleType
 from typing import Any, ClassVar
 
@@ -22,6 +22,9 @@ from prefixd._health import Kind
 from prefixd._messages import Method, stale_ms
 from prefixd._nodes import Target
 from prefixd._retry import Attempts
+
+type Request = Message | bytes
+"""The request of a call, or its encoding."""
 
 _RECONNECT_S = 5.0
 """Time for which a failed connection is repaired in the background."""
@@ -113,11 +116,11 @@ class Node(_Connection):
                 self._probe = check.future(b"", timeout=_RECONNECT_S, wait_for_ready=True)
 
     def start[Response: Message](
-        self, method: Method[Response], request: Message, timeout: float, on_outcome: Callable[[Any], None], *, is_repeat: bool = False
+        self, method: Method[Response], request: Request, timeout: float, on_outcome: Callable[[Any], None], *, is_repeat: bool = False
     ) -> Any:
         """Starts a call. Passes it to `on_outcome` when it has ended, or when the node has accepted its stream."""
         stub = self._stub(method)
-        metadata = self._config.metadata(method.kind, is_dry_run=is_repeat and method.repeats_are_dry_runs)
+        metadata = self._config.metadata(method.kind, is_dry_run=method.is_dry_run or (is_repeat and method.repeats_are_dry_runs))
         if not method.streams_responses:
             call = stub.future(request, timeout=timeout, metadata=metadata)
             call.add_done_callback(on_outcome)
@@ -142,10 +145,10 @@ class AsyncNode(_Connection):
 
     _grpc = grpc.aio
 
-    def start[Response: Message](self, method: Method[Response], request: Message, timeout: float, *, is_repeat: bool = False) -> Any:
+    def start[Response: Message](self, method: Method[Response], request: Request, timeout: float, *, is_repeat: bool = False) -> Any:
         """Starts a call. The timeout doesn't apply to streams."""
         stub = self._stub(method)
-        metadata = self._config.metadata(method.kind, is_dry_run=is_repeat and method.repeats_are_dry_runs)
+        metadata = self._config.metadata(method.kind, is_dry_run=method.is_dry_run or (is_repeat and method.repeats_are_dry_runs))
         if not method.streams_responses:
             return stub(request, timeout=timeout, metadata=metadata)
         with _untraced():
@@ -206,34 +209,26 @@ class Cluster:
         self._connections = _Connections(Node, config)
 
     def call[Response: Message](
-        self, method: Method[Response], request: Message, timeout: float | None = None
+        self, method: Method[Response], request: Request, timeout: float | None = None
     ) -> tuple[Response, dict[str, str], str]:
         """Returns the best answer of the nodes, its headers and the address of its node."""
         call, headers, target = self._best_call(method, request, self.config.attempts(method.kind, timeout))
         return call.result(), headers, str(target)
 
-    def call_any_node[Response: Message](self, method: Method[Response], request: Message, attempts: Attempts) -> tuple[Response, Target]:
-        """Returns the best answer of the nodes, and its node for `start_call`."""
+    def call_any_node[Response: Message](self, method: Method[Response], request: Request, attempts: Attempts) -> tuple[Response, Target]:
+        """Returns the best answer of the nodes, and its node."""
         call, _, target = self._best_call(method, request, attempts)
         return call.result(), target
 
-    def start_call[Response: Message](self, target: Target, method: Method[Response], request: Message, timeout: float) -> Any:
-        """Starts one attempt on one node. The call is cancelled if the caller drops it."""
-        node = self._connections.hold(target)
-        try:
-            call = node.start(method, request, timeout, lambda _: None)
-            self._connections.hold_until_done(target, call)
-            return call
-        finally:
-            self._connections.release([node])
-
-    def open_stream[Response: Message](self, method: Method[Response], request: Message, timeout: float | None = None) -> Stream[Response]:
+    def open_stream[Response: Message](
+        self, method: Method[Response], request: Request, timeout: float | None = None
+    ) -> "Stream[Response]":
         """Opens a stream on the best node that accepts it."""
         call, _, target = self._best_call(method, request, self.config.attempts(method.kind, timeout))
         return Stream(call, str(target))
 
     def _best_call[Response: Message](
-        self, method: Method[Response], request: Message, attempts: Attempts
+        self, method: Method[Response], request: Request, attempts: Attempts
     ) -> tuple[Any, dict[str, str], Target]:
         """Makes the attempts of a call. Returns the gRPC call with the best answer, and cancels the others."""
         self._close_unused()
@@ -296,46 +291,35 @@ class AsyncCluster:
         self._connections = _Connections(AsyncNode, config)
 
     async def call[Response: Message](
-        self, method: Method[Response], request: Message, timeout: float | None = None
+        self, method: Method[Response], request: Request, timeout: float | None = None
     ) -> tuple[Response, dict[str, str], str]:
         """Returns the best answer of the nodes, its headers and the address of its node."""
         call, headers, target = await self._best_call(method, request, self.config.attempts(method.kind, timeout))
         return await call, headers, str(target)
 
     async def call_any_node[Response: Message](
-        self, method: Method[Response], request: Message, attempts: Attempts
+        self, method: Method[Response], request: Request, attempts: Attempts
     ) -> tuple[Response, Target]:
-        """Returns the best answer of the nodes, and its node for `start_call`."""
+        """Returns the best answer of the nodes, and its node."""
         call, _, target = await self._best_call(method, request, attempts)
         return await call, target
 
-    def start_call[Response: Message](self, target: Target, method: Method[Response], request: Message, timeout: float) -> Any:
-        """Starts one attempt on one node. The call is cancelled if the caller drops it."""
-        node = self._connections.hold(target)
-        try:
-            call = node.start(method, request, timeout)
-            self._connections.hold_until_done(target, call)
-            return call
-        finally:
-            self._connections.release([node])
-
     async def open_stream[Response: Message](
-        self, method: Method[Response], request: Message, timeout: float | None = None
-    ) -> AsyncStream[Response]:
+        self, method: Method[Response], request: Request, timeout: float | None = None
+    ) -> "AsyncStream[Response]":
         """Opens a stream on the best node that accepts it."""
         call, _, target = await self._best_call(method, request, self.config.attempts(method.kind, timeout))
         return AsyncStream(call, str(target))
 
     async def _best_call[Response: Message](
-        self, method: Method[Response], request: Message, attempts: Attempts
+        self, method: Method[Response], request: Request, attempts: Attempts
     ) -> tuple[Any, dict[str, str], Target]:
         """Makes the attempts of a call. Returns the gRPC call with the best answer, and cancels the others."""
         await self._close_unused()
         held: dict[Target, AsyncNode] = {}
         # The node of each call that wasn't cancelled.
         calls: dict[Any, Target] = {}
-        # Tasks that end when their call has ended, or when the node has accepted its stream.
-        waiting: dict[asyncio.Task[Any], Any] = {}
+        outcomes = _Outcomes()
         best = None
         try:
             while (now := time.monotonic()) < attempts.ends_at:
@@ -344,15 +328,13 @@ class AsyncCluster:
                     if target not in held:
                         held[target] = self._connections.hold(target)
                     if method.kind is Kind.WRITE:
-                        _cancel_all(waiting)
                         _cancel_all(calls)
                     call = held[target].start(method, request, attempts.deadline - now, is_repeat=attempts.is_repeat())
                     calls[call] = target
-                    waiting[asyncio.create_task(call.initial_metadata() if method.streams_responses else call.code())] = call
-                task = await _first_done(waiting, attempts.wait_s(time.monotonic()))
-                if task is None:
+                    outcomes.watch(call, is_stream=method.streams_responses)
+                call = await outcomes.next(attempts.wait_s(time.monotonic()))
+                if call not in calls:
                     continue
-                call = waiting.pop(task)
                 target = calls[call]
                 metadata = await call.initial_metadata()
                 if call.done() and (code := await call.code()) is not grpc.StatusCode.OK:
@@ -370,7 +352,6 @@ class AsyncCluster:
                 self._connections.hold_until_done(target, call)
             return call, headers, target
         finally:
-            _cancel_all(waiting)
             _cancel_all(calls)
             self._connections.release(held.values())
 
@@ -431,13 +412,28 @@ class AsyncStream[Response: Message]:
         self._call.cancel()
 
 
-async def _first_done(tasks: Collection[asyncio.Task[Any]], wait_s: float) -> asyncio.Task[Any] | None:
-    """Returns a task that ends within this time, if any."""
-    if not tasks:
-        await asyncio.sleep(wait_s)
-        return None
-    done, _ = await asyncio.wait(tasks, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
-    return next(iter(done), None)
+class _Outcomes:
+    """The calls that have ended, and the streams that their node has accepted."""
+
+    def __init__(self) -> None:
+        self._queue: asyncio.Queue[Any] = asyncio.Queue()
+        # An event loop holds its tasks only weakly.
+        self._tasks: list[asyncio.Task[Any]] = []
+
+    def watch(self, call: Any, *, is_stream: bool) -> None:
+        if is_stream:
+            self._tasks.append(asyncio.create_task(call.initial_metadata()))
+            self._tasks[-1].add_done_callback(lambda _: self._queue.put_nowait(call))
+        else:
+            call.add_done_callback(lambda _: self._queue.put_nowait(call))
+
+    async def next(self, wait_s: float) -> Any:
+        """Returns the next call, or None after this time."""
+        timer = asyncio.get_running_loop().call_later(wait_s, self._queue.put_nowait, None)
+        try:
+            return await self._queue.get()
+        finally:
+            timer.cancel()
 
 
 def _untraced() -> contextlib.AbstractContextManager[None]:
@@ -447,7 +443,7 @@ def _untraced() -> contextlib.AbstractContextManager[None]:
 
 
 def _cancel_all(calls: dict[Any, Any]) -> None:
-    """Cancels and removes the keys, which are calls or tasks."""
+    """Cancels and removes the keys, which are calls."""
     for call in calls:
         call.cancel()
     calls.clear()
@@ -458,8 +454,8 @@ def _close_all(channels: list[grpc.Channel]) -> None:
         channel.close()
 
 
-def _serialize(message: Message) -> bytes:
-    return message.SerializeToString()
+def _serialize(request: Request) -> bytes:
+    return request if isinstance(request, bytes) else request.SerializeToString()
 
 
 def _texts(headers: Iterable[tuple[str, str | bytes]]) -> dict[str, str]:

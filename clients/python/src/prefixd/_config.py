@@ -14,6 +14,9 @@ from prefixd.errors import RefusedError
 Token = str | Callable[[], str]
 """A token, or a function that returns the current one. Each call runs the function, so it must not block."""
 
+MAX_WAIT = 50.0
+"""Default of the longest wait in the queue, in seconds."""
+
 CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     # A machine that vanished closes no connection. Without pings, calls to it would fail one after the other.
     ("grpc.keepalive_time_ms", 2_000),
@@ -44,6 +47,7 @@ class Config:
     lookup_timeout: float
     timeout: float
     write_timeout: float
+    max_wait: float
     nodes: Nodes = field(init=False)
 
     def __post_init__(self) -> None:

@@ -1,14 +1,19 @@
 """Matches the URLs by which a gateway knows its engines to the engines that prefixd knows, also through host names."""
 
 import asyncio
+import contextlib
+import functools
 import socket
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
+from prefixd import _messages
 from prefixd._async_client import AsyncClient
+from prefixd._proto import gateway_pb2 as pb
 from prefixd._waits import start_thread
+from prefixd.errors import PrefixdError
 
 _REFRESH_S = 10.0
 _FIRST_WAIT_S = 0.5
@@ -20,6 +25,7 @@ class _Entry[Value]:
     values: list[Value]
     started_at: float
     load: asyncio.Task[None]
+    is_first_load: bool = True
 
 
 class _Cache[Value]:
@@ -41,8 +47,8 @@ class _Cache[Value]:
             if entry is None:
                 entry = self._entries[key] = _Entry([], now, asyncio.create_task(self._refresh(key)))
             elif entry.load.done() and now >= entry.started_at + _REFRESH_S:
-                entry.started_at, entry.load = now, asyncio.create_task(self._refresh(key))
-            if not entry.values and not entry.load.done() and now < entry.started_at + _FIRST_WAIT_S:
+                entry.started_at, entry.load, entry.is_first_load = now, asyncio.create_task(self._refresh(key)), False
+            if entry.is_first_load and not entry.load.done() and now < entry.started_at + _FIRST_WAIT_S:
                 first_loads.append(entry.load)
             entries[key] = entry
         if first_loads:
@@ -57,26 +63,27 @@ class _Cache[Value]:
 
 @dataclass(frozen=True, slots=True)
 class Match:
-    """How a gateway's endpoints, which are HOST:PORT, relate to the registered engines."""
+    """How a gateway's endpoints, which are HOST:PORT, relate to the engines that prefixd knows."""
 
     endpoints: dict[str, str]
     """The gateway's endpoint for each HOST:PORT under which prefixd may name it."""
-    registered: list[str]
-    """URLs of the registered engines that are at one of the endpoints."""
-    unregistered: list[str]
-    """The endpoints without a registered engine."""
+    engines: dict[str, str]
+    """The endpoint of each known engine that is at one of them, by the engine's URL."""
+    services: set[str]
+    """The endpoints whose host has several addresses, such as a headless Service. They can't stand for one engine."""
 
 
 class Matcher:
     """Two endpoints belong to the same engine if they have the same port, and if their hosts share an address."""
 
     def __init__(self, client: AsyncClient) -> None:
-        self._engines = _Cache(client.list_engines)
+        self.client = client
+        self._urls = _Cache(self._list_urls)
         self._addresses = _Cache(_resolve)
 
     async def match(self, model: str, own: list[str]) -> Match:
         """Matches endpoints to the engines of a model. It doesn't block the event loop."""
-        engines = {engine.url: endpoint(engine.url) for engine in (await self._engines.get([model]))[model] if engine.url}
+        engines = {url: endpoint(url) for url in (await self._urls.get([model]))[model]}
         addresses = await self._addresses.get([*own, *engines.values()])
         endpoints = {address: name for name in own for address in addresses[name]} | {name: name for name in own}
         found = {}
@@ -84,9 +91,21 @@ class Matcher:
             name = next((endpoints[name] for name in (engine, *addresses[engine]) if name in endpoints), None)
             if name is not None:
                 found[url] = endpoints[engine] = name
-        return Match(endpoints, list(found), sorted(set(own) - set(found.values())))
+        # One machine may have an IPv4 and an IPv6 address.
+        services = {name for name in own if len(addresses[name]) > len({address.startswith("[") for address in addresses[name]})}
+        return Match(endpoints, found, services)
+
+    async def _list_urls(self, model: str) -> list[str]:
+        """Returns the URLs of the registered engines, and of those that only the nodes' --engines has."""
+        urls = {engine.url for engine in await self.client.list_engines(model)}
+        call = pb.ChooseRequest(tenant_id=self.client._config.tenant, request_id=1, model=model)
+        with contextlib.suppress(PrefixdError):
+            response, _, _ = await self.client._cluster.call(_messages.CHOOSE_DRY_RUN, call)
+            urls.update(engine.url for engine in response.engines)
+        return sorted(urls - {""})
 
 
+@functools.lru_cache(maxsize=_MAX_KEYS)
 def endpoint(url: str) -> str:
     """Returns the HOST:PORT of a URL; empty if the URL is invalid."""
     try:
@@ -105,6 +124,6 @@ async def _resolve(name: str) -> list[str]:
     host, _, port = name.rpartition(":")
     try:
         records = await asyncio.wrap_future(start_thread(lambda: socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)))
-    except OSError, UnicodeError:
+    except (OSError, UnicodeError):
         return []
-    return [_join(str(address[0]), port) for *_, address in records]
+    return list({_join(str(address[0]), port) for *_, address in records})

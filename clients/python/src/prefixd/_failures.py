@@ -1,6 +1,6 @@
 """Decides which engines are to blame for failed requests, and which of them a request avoids. It does no IO.
 
-An engine that fails at once has no load, and would attract all requests. The rules are in docs/index/client-failover.md.
+An engine that fails at once has no load, and would attract all requests. The rules are in docs/choose-reference.md.
 """
 
 import threading

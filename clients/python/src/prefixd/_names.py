@@ -1,4 +1,4 @@
-"""The names by which a gateway allows and excludes engines. The rules are in docs/index/client-failover.md."""
+"""The names by which a gateway allows and excludes engines. The rules are in docs/choose-reference.md."""
 
 import functools
 from collections.abc import Collection, Iterable

@@ -1,4 +1,4 @@
-"""The nodes of a cluster: one for each address of the configured servers. The rules are in docs/index/client-failover.md."""
+"""The nodes of a cluster: one for each address of the configured servers. The rules are in docs/contributing/client-failover.md."""
 
 import contextlib
 import ipaddress
@@ -99,7 +99,7 @@ def _resolve(server: str) -> list[str]:
     host, _, port = server.rpartition(":")
     try:
         records = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except OSError, UnicodeError:
+    except (OSError, UnicodeError):
         return []
     addresses = []
     for family, _, _, _, (ip, *_) in records:

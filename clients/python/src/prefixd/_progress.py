@@ -1,15 +1,15 @@
-"""Reports the progress of chosen requests in the background, with and without asyncio. Reports are never repeated."""
+"""Reports the progress of chosen requests in the background, with and without asyncio."""
 
 import asyncio
 import contextlib
 import contextvars
+import math
 import threading
 import time
 import weakref
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any
 
 from prefixd import _messages
 from prefixd._cluster import AsyncCluster, Cluster
@@ -17,7 +17,8 @@ from prefixd._nodes import Target
 from prefixd._proto import gateway_pb2 as pb
 from prefixd.errors import PrefixdError
 
-_BATCH_DELAY_S = 0.01
+_BATCH_INTERVAL_S = 0.01
+"""Least time between two batches. After a longer pause, a report is sent at once, which saves waking the process again."""
 _RUNNING_INTERVAL_S = 5.0
 _MAX_BATCH = 4096
 _MAX_QUEUED = 16 * _MAX_BATCH
@@ -26,9 +27,8 @@ _MAX_QUEUED = 16 * _MAX_BATCH
 
 @dataclass(frozen=True, slots=True)
 class Ticket:
-    """A request that a node counts as load."""
+    """A request that the nodes count as load."""
 
-    node: Target
     tenant: str
     request_id: int
 
@@ -41,13 +41,17 @@ class _Progress:
         self._open: dict[Ticket, weakref.ref[object]] = {}
         self._queue: list[tuple[Ticket, pb.Progress]] = []
         self._running_at = 0.0
+        self._sent_at = -math.inf
+        # The node that has made the latest choice. It needn't pass the reports on.
+        self._preferred: Target | None = None
         self._has_sender = False
-        self._is_closed = False
+        self.is_closed = False
 
-    def open(self, ticket: Ticket, request: object) -> None:
+    def open(self, ticket: Ticket, request: object, node: Target) -> None:
         """Reports a request as running until it ends, or until the program drops it."""
         with self._lock:
             self._open[ticket] = weakref.ref(request)
+            self._preferred = node
             self._ensure_sender()
 
     def cancel(self, ticket: Ticket) -> None:
@@ -67,7 +71,7 @@ class _Progress:
         self._wake_sender(is_urgent=bool(progress.response_id))
 
     def _ensure_sender(self) -> None:
-        if not self._has_sender and not self._is_closed:
+        if not self._has_sender and not self.is_closed:
             self._running_at = time.monotonic() + _RUNNING_INTERVAL_S
             # No thread can start while the interpreter exits, and no task after its event loop has ended.
             with contextlib.suppress(RuntimeError):
@@ -79,38 +83,34 @@ class _Progress:
         with self._lock:
             now = time.monotonic()
             is_idle = not self._open and not self._queue and now >= self._running_at
-            if is_idle or self._is_closed:
+            if is_idle or self.is_closed:
                 self._has_sender = False
                 return None
             return max(self._running_at - now, 0.0)
 
-    def _take_batches(self) -> Iterator[tuple[Target, pb.ReportProgressRequest]]:
+    def _delay_s(self) -> float:
+        """Returns the time until the next batch may be sent."""
+        return max(self._sent_at + _BATCH_INTERVAL_S - time.monotonic(), 0.0)
+
+    def _take_batches(self) -> Iterator[pb.ReportProgressRequest]:
         """Returns the calls that are due."""
         with self._lock:
             queue, self._queue = self._queue, []
-            if self._open and (self._is_closed or time.monotonic() >= self._running_at):
+            self._sent_at = time.monotonic()
+            if self._open and (self.is_closed or time.monotonic() >= self._running_at):
                 self._running_at = time.monotonic() + _RUNNING_INTERVAL_S
                 for ticket, request in list(self._open.items()):
                     event = pb.Progress.RUNNING
-                    if self._is_closed or request() is None:
+                    if self.is_closed or request() is None:
                         event = pb.Progress.CANCELLED
                         del self._open[ticket]
                     queue.append((ticket, pb.Progress(request_id=ticket.request_id, event=event)))
-        batches: defaultdict[tuple[Target, str], list[pb.Progress]] = defaultdict(list)
+        batches: defaultdict[str, list[pb.Progress]] = defaultdict(list)
         for ticket, progress in queue:
-            batches[ticket.node, ticket.tenant].append(progress)
-        for (node, tenant), batch in batches.items():
+            batches[ticket.tenant].append(progress)
+        for tenant, batch in batches.items():
             for start in range(0, len(batch), _MAX_BATCH):
-                yield node, pb.ReportProgressRequest(tenant_id=tenant, progress=batch[start : start + _MAX_BATCH])
-
-    def _send(self, cluster: Cluster | AsyncCluster, calls: list[Any]) -> list[Any]:
-        """Starts the calls that are due, so that a silent node delays no other. Returns all unfinished calls."""
-        calls = [call for call in calls if not call.done()]
-        for node, request in self._take_batches():
-            # The function that returns the token can fail.
-            with contextlib.suppress(PrefixdError):
-                calls.append(cluster.start_call(node, _messages.REPORT_PROGRESS, request, cluster.config.timeout))
-        return calls
+                yield pb.ReportProgressRequest(tenant_id=tenant, progress=batch[start : start + _MAX_BATCH])
 
     def _start_sender(self) -> None:
         raise NotImplementedError
@@ -140,19 +140,24 @@ class Progress(_Progress):
         self._wake.set()
 
     def _run(self) -> None:
-        calls: list[Any] = []
         while (wait_s := self._wait_s()) is not None:
             self._wake.wait(wait_s)
-            self._batch_due.wait(_BATCH_DELAY_S)
+            self._batch_due.wait(self._delay_s())
             self._batch_due.clear()
             self._wake.clear()
-            calls = self._send(self._cluster, calls)
-        for call in self._send(self._cluster, calls) if self._is_closed else calls:
-            call.code()
+            self._send()
+        if self.is_closed:
+            self._send()
+
+    def _send(self) -> None:
+        for batch in self._take_batches():
+            attempts = self._cluster.config.attempts(_messages.REPORT_PROGRESS.kind, preferred=self._preferred)
+            with contextlib.suppress(PrefixdError):
+                self._cluster.call_any_node(_messages.REPORT_PROGRESS, batch, attempts)
 
     def close(self) -> None:
         """Cancels the open requests, and waits for the last reports."""
-        self._is_closed = True
+        self.is_closed = True
         self._wake_sender(is_urgent=True)
         if self._sender is not None:
             self._sender.join()
@@ -178,19 +183,25 @@ class AsyncProgress(_Progress):
         self._wake.set()
 
     async def _run(self) -> None:
-        calls: list[Any] = []
         while (wait_s := self._wait_s()) is not None:
             await _wait(self._wake, wait_s)
-            await _wait(self._batch_due, _BATCH_DELAY_S)
+            if delay_s := self._delay_s():
+                await _wait(self._batch_due, delay_s)
             self._batch_due.clear()
             self._wake.clear()
-            calls = self._send(self._cluster, calls)
-        for call in self._send(self._cluster, calls) if self._is_closed else calls:
-            await call.code()
+            await self._send()
+        if self.is_closed:
+            await self._send()
+
+    async def _send(self) -> None:
+        for batch in self._take_batches():
+            attempts = self._cluster.config.attempts(_messages.REPORT_PROGRESS.kind, preferred=self._preferred)
+            with contextlib.suppress(PrefixdError):
+                await self._cluster.call_any_node(_messages.REPORT_PROGRESS, batch, attempts)
 
     async def close(self) -> None:
         """Cancels the open requests, and waits for the last reports."""
-        self._is_closed = True
+        self.is_closed = True
         self._wake_sender(is_urgent=True)
         if self._sender is not None:
             await self._sender

@@ -1,29 +1,24 @@
 """The prompts in flight of an `EngineChooser`. Sorted, those that share the most with a prompt are its neighbours."""
 
 import struct
-from array import array
 from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import starmap
 
 import xxhash
 
+from prefixd._token_ids import words
+
 BLOCK_TOKENS = 64
 """Prompts are compared in blocks of this size, which is independent of the engines' block size."""
 HASH_BYTES = 8
-_BLOCK = struct.Struct(f"{BLOCK_TOKENS * array('I').itemsize}s")
+_BLOCK = struct.Struct(f"{4 * BLOCK_TOKENS}s")
 
 
 def hash_blocks(token_ids: Sequence[int]) -> bytes:
     """Returns the hash of each full block, one after another. No loop runs in Python, which would take most of the time."""
-    words = array("I")
-    try:
-        words.fromlist(token_ids if isinstance(token_ids, list) else list(token_ids))
-    except OverflowError, TypeError:
-        # Prompts come from users, and it is the engine that rejects invalid token ids.
-        return b""
-    del words[len(words) // BLOCK_TOKENS * BLOCK_TOKENS :]
-    return b"".join(starmap(xxhash.xxh3_64_digest, _BLOCK.iter_unpack(words)))
+    encoded = words(token_ids)
+    return b"".join(starmap(xxhash.xxh3_64_digest, _BLOCK.iter_unpack(encoded[: len(encoded) // _BLOCK.size * _BLOCK.size])))
 
 
 def leading_tokens(prompt: bytes, prompts: list[bytes], min_count: int) -> int:

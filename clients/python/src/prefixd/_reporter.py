@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Sequence
 from types import TracebackType
+from typing import Self
 
 from google.protobuf.message import Message
 
@@ -210,7 +211,7 @@ class EngineReporter(_Reporter):
     It has a thread, which repeats reports until the cluster accepts them. When the engine stops, close it, or use it in a `with` statement.
     """
 
-    def __enter__(self) -> EngineReporter:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -232,7 +233,7 @@ class AsyncEngineReporter(_Reporter):
     close it, or use it in an `async with` statement.
     """
 
-    async def __aenter__(self) -> AsyncEngineReporter:
+    async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:

@@ -1,4 +1,4 @@
-"""Decides which nodes get a call, and when. It does no IO. The rules are in docs/index/client-failover.md."""
+"""Decides which nodes get a call, and when. It does no IO. The rules are in docs/contributing/client-failover.md."""
 
 import random
 
@@ -27,8 +27,6 @@ class Attempts:
         self.ends_at = self.deadline
         self._delay_s = health.delay_s
         self.count = 0
-        self.called: set[Target] = set()
-        """The nodes of all attempts so far."""
         self._next_at = now
         self._version = health.version
         # Nodes that this round hasn't called yet.
@@ -83,7 +81,6 @@ class Attempts:
         self._awaited = node
         self._next_at = now + delay_s
         self.count += 1
-        self.called.add(node)
         return node
 
     def answered(self, node: Target, stale_ms: int, now: float) -> bool:

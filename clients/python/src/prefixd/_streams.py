@@ -5,7 +5,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from types import TracebackType
-from typing import Any
+from typing import Any, Self
 
 import grpc
 
@@ -31,7 +31,7 @@ class Subscription[Item](ABC):
         self._openings = 0
         self._is_closed = False
 
-    def __enter__(self) -> Subscription[Item]:
+    def __enter__(self) -> Self:
         self._stream = self._open()
         return self
 

@@ -1,10 +1,14 @@
-"""Time limits for work that has none of its own."""
+"""Runs the functions of callers, with a time limit for work that has none of its own."""
 
 import asyncio
 import contextvars
+import inspect
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent import futures
+
+type WaitCallback = Callable[[float, str], object]
+"""Gets the seconds for which a request has waited, and the reason. With asyncio, it may be a coroutine function."""
 
 
 def start_thread[Result](work: Callable[[], Result]) -> futures.Future[Result]:
@@ -30,3 +34,14 @@ def run_within[Result](limit_s: float, work: Callable[[], Result]) -> Result:
 async def async_run_within[Result](limit_s: float, work: Callable[[], Awaitable[Result]]) -> Result:
     """Returns the result of asynchronous work. After the limit, raises an error and cancels the work."""
     return await asyncio.wait_for(work(), limit_s)
+
+
+def notify(callback: WaitCallback, waited_s: float, reason: str) -> None:
+    """Tells a caller that its request waits."""
+    callback(waited_s, reason)
+
+
+async def async_notify(callback: WaitCallback, waited_s: float, reason: str) -> None:
+    """Tells a caller that its request waits."""
+    if inspect.isawaitable(result := callback(waited_s, reason)):
+        await result

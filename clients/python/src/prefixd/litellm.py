@@ -3,248 +3,279 @@
     litellm_settings:
       callbacks: prefixd.litellm.router
 
-Environment variables: PREFIXD_SERVER has the gRPC addresses of the nodes, like n0:9090,n1:9090. PREFIXD_TENANT, PREFIXD_TOKEN_FILE and
-PREFIXD_CLIENT_TLS_CA are optional. While no node answers, the callback chooses among the last known engines.
+LiteLLM picks a deployment and builds the request. If that deployment stands for engines, the callback gives LiteLLM an HTTP client with
+`AsyncTransport`, which sees the final body and the whole response. docs/use-litellm-or-ray.md describes the settings.
 """
 
-import asyncio
-import json
+import functools
 import logging
-import math
 import os
-from collections.abc import AsyncIterable, AsyncIterator, Mapping
+import sys
+from collections.abc import Mapping, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import grpc
+import httpx
+import openai
 from litellm.integrations.custom_logger import CustomLogger
+from litellm.llms.custom_httpx.http_handler import AsyncHTTPHandler, get_default_headers
+from litellm.utils import with_named_credential
 
-from prefixd import AsyncChosenRequest, AsyncClient
-from prefixd._deployments import Matcher, endpoint
+from prefixd import AsyncClient, AsyncTransport, ChooseOptions
+from prefixd._config import MAX_WAIT
+from prefixd._deployments import Match, Matcher, endpoint
 
 _LOG = logging.getLogger("prefixd")
 
-_FIELDS = frozenset(
-    """
-    input instructions prompt system documents tools tool_choice response_format text output_config reasoning reasoning_effort thinking
-    chat_template chat_template_kwargs add_generation_prompt continue_final_message add_special_tokens mm_processor_kwargs media_io_kwargs
-    truncation truncation_side truncate_prompt_tokens cache_salt prompt_logprobs stream n max_tokens max_completion_tokens max_output_tokens
-    """.split()  # noqa: SIM905
+_GENERATING_CALLS = ("acompletion", "atext_completion", "aresponses", "anthropic_messages")
+_STORED_RESPONSE_CALLS = ("aget_responses", "adelete_responses", "acancel_responses", "alist_input_items")
+_OWN_PARAMETERS = frozenset(
+    "api_base api_key litellm_credential_name weight rpm tpm max_parallel_requests timeout stream_timeout num_retries max_retries".split()  # noqa: SIM905
 )
-"""Arguments that shape the prompt or the load. Among the others are LiteLLM's own objects and keys."""
-
-_PATHS = {
-    "acompletion": "/v1/chat/completions",
-    "atext_completion": "/v1/completions",
-    "aresponses": "/v1/responses",
-    "anthropic_messages": "/v1/messages",
-}
-"""The API of each of LiteLLM's call types."""
-
-_EVENTS_BEFORE_PREFILL = ("response.created", "response.in_progress")
-
+"""Deployments that differ only in these parameters get the same request from LiteLLM, and pass the same filters of tags and order."""
+_KEY_HEADERS = ("authorization", "x-api-key", "api-key")
+_SETTINGS = frozenset(("engines", "tenant", "token_file"))
 _MAX_WARNINGS = 1024
 
-_MAX_UNOBSERVED_S = 600.0
-"""A request ends after this time unless its stream is being relayed, because LiteLLM may drop it without calling a hook."""
+Deployment = Mapping[str, Any]
 
-Deployment = dict[str, Any]
-
-
-class _Call:
-    """A request in flight. It ends at the latest with the task that sends it, or for a stream after `_MAX_UNOBSERVED_S`."""
-
-    def __init__(self, calls: dict[str, _Call], call_id: str, request: AsyncChosenRequest, is_stream: bool) -> None:
-        self.request = request
-        self._calls = calls
-        self._call_id = call_id
-        self._is_stream = is_stream
-        self.timer = asyncio.get_running_loop().call_later(_MAX_UNOBSERVED_S, self.end)
-        self._task = asyncio.current_task()
-        if self._task is not None:
-            self._task.add_done_callback(self._on_task_done)
-        if call_id in calls:
-            calls[call_id].end()
-        calls[call_id] = self
-
-    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
-        if task.cancelled() or task.exception() is not None:
-            self.end()
-        elif not self._is_stream:
-            self.request.complete()
-            self.end()
-
-    def end(self) -> None:
-        """Forgets the request, and cancels it unless its end has been reported."""
-        self.request.cancel()
-        self.timer.cancel()
-        if self._task is not None:
-            self._task.remove_done_callback(self._on_task_done)
-        if self._calls.get(self._call_id) is self:
-            del self._calls[self._call_id]
+# LiteLLM calls the hooks of an attempt in one task, but passes only the last hook the arguments that it then uses.
+_candidates: ContextVar[Sequence[Deployment]] = ContextVar("prefixd_candidates", default=())
+_picked: ContextVar[tuple[Deployment, Sequence[Deployment]] | None] = ContextVar("prefixd_picked", default=None)
 
 
 class PrefixdRouter(CustomLogger):  # type: ignore[misc]
-    """Reduces the deployments of a request to the one that should get it, and reports the request's progress."""
+    """Routes the requests of the deployments that stand for engines."""
 
-    def __init__(self, client: AsyncClient) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self._client = client
-        self._matcher = Matcher(client)
-        self._calls: dict[str, _Call] = {}
+        ca = os.environ.get("PREFIXD_CLIENT_TLS_CA")
+        self._new_client = functools.partial(
+            AsyncClient,
+            os.environ.get("PREFIXD_SERVER", "127.0.0.1:9090"),
+            credentials=grpc.ssl_channel_credentials(Path(ca).read_bytes()) if ca else None,
+            max_wait=float(os.environ.get("PREFIXD_MAX_WAIT") or MAX_WAIT),
+        )
+        self._defaults = {"tenant": os.environ.get("PREFIXD_TENANT", "default"), "token_file": os.environ.get("PREFIXD_TOKEN_FILE")}
+        self._matchers: dict[tuple[str, str | None], Matcher] = {}
         self._warned_models: set[str] = set()
+        # An invalid address stops LiteLLM at its start.
+        self._matcher({})
 
     async def async_filter_deployments(
-        self,
-        model: str,
-        healthy_deployments: list[Deployment],
-        messages: list[Any] | None,
-        request_kwargs: dict[str, Any] | None = None,
-        parent_otel_span: object = None,
+        self, model: str, healthy_deployments: list[Deployment], *_: object, **__: object
     ) -> list[Deployment]:
-        """Called by LiteLLM before it chooses among the deployments that are left, also for each retry."""
-        arguments = request_kwargs if request_kwargs is not None else {}
-        candidates = _candidates(healthy_deployments, arguments)
-        path = _path(messages, arguments)
-        if not candidates or path is None:
-            return healthy_deployments
-        settings = candidates[0]["litellm_params"]
-        name = _model_name(settings)
-        match = await self._matcher.match(name, [_endpoint(deployment) for deployment in candidates])
-        # The nodes take an unknown name for a further engine, so each deployment has one name. Without any match, the
-        # deployments may be a provider's, and only the nodes' own --engines can show that they aren't.
-        engines = [*match.registered, *match.unregistered] if match.registered else None
-        request = await self._client.choose(_body(path, messages, {**settings, **arguments}), path, model=name, engines=engines)
+        """Called with the deployments among which LiteLLM picks, also for each retry."""
+        _candidates.set(healthy_deployments)
+        return healthy_deployments
 
-        chosen = match.endpoints.get(endpoint(request.url))
-        if chosen is None or (request.reason == "fallback" and not match.registered):
-            request.cancel()
-            if request.error is None and not match.registered:
-                self._warn(name, match.unregistered, "so LiteLLM chooses without prefixd")
-            return healthy_deployments
-        if match.registered and match.unregistered:
-            self._warn(name, match.unregistered, "so it doesn't know their caches")
-        if request.headers:
-            arguments["extra_headers"] = {**(arguments.get("extra_headers") or settings.get("extra_headers") or {}), **request.headers}
-        if call_id := arguments.get("litellm_call_id"):
-            _Call(self._calls, call_id, request, bool(arguments.get("stream")))
-        else:
-            request.cancel()
-        return [deployment for deployment in candidates if _endpoint(deployment) == chosen]
+    async def async_pre_call_check(self, deployment: Deployment, parent_otel_span: object) -> None:
+        """Called with the picked deployment. If the request has named it, there were no other candidates."""
+        _picked.set((deployment, _candidates.get()))
+        _candidates.set(())
 
-    async def async_post_call_streaming_iterator_hook(
-        self, user_api_key_dict: object, response: AsyncIterable[Any], request_data: Mapping[str, Any]
-    ) -> AsyncIterator[Any]:
-        """Called by LiteLLM's proxy to relay a stream."""
-        call_id = request_data.get("litellm_call_id", "")
-        call = self._calls.get(call_id)
-        try:
-            async for chunk in response:
-                # If the stream breaks, LiteLLM may continue it on another deployment.
-                if call := self._calls.get(call_id):
-                    call.timer.cancel()
-                    if getattr(chunk, "type", None) not in _EVENTS_BEFORE_PREFILL:
-                        call.request.first_token()
-                yield chunk
-            if call is not None:
-                call.request.complete()
-        except Exception as error:
-            if call is not None:
-                call.request.fail(_status(error))
-            raise
-        finally:
-            if call is not None:
-                call.end()
+    async def async_pre_call_deployment_hook(self, kwargs: dict[str, Any], call_type: Any) -> dict[str, Any] | None:
+        """Called before LiteLLM builds the request, and again if it translates the request to another API."""
+        call = getattr(call_type, "value", None)
+        if call not in (*_GENERATING_CALLS, *_STORED_RESPONSE_CALLS) or (state := _picked.get()) is None or kwargs.get("client"):
+            return None
+        (picked, candidates), info = state, kwargs.get("model_info") or {}
+        if picked.get("model_info", {}).get("id", "") not in (info.get("id"), info.get("original_model_id")):
+            # The task makes a further call without LiteLLM's router.
+            return None
+        settings = _settings(picked)
+        if not _endpoint(picked) or _endpoint(picked) != endpoint(kwargs.get("api_base") or ""):
+            return None
+        if call in _STORED_RESPONSE_CALLS or kwargs.get("previous_response_id"):
+            # The id of a response names the deployment that LiteLLM had picked, but the engine of another one may store it.
+            candidates = _whole_group(picked) or candidates
+        matcher = self._matcher(settings)
+        fleet = _Fleet(picked) if settings.get("engines") == "all" else await self._listed_fleet(matcher, picked, candidates)
+        if fleet is None:
+            return None
+        options = ChooseOptions(engines=fleet.engines, log_id=kwargs.get("litellm_call_id") or "")
+        if call in _STORED_RESPONSE_CALLS:
+            options["model"] = _model_name(picked)
+        transport = _DeploymentTransport(matcher.client, fleet, options, _connections(kwargs.get("ssl_verify")).client)
+        return {**kwargs, "client": _HttpClient(transport, kwargs["api_base"])}
 
-    async def async_post_call_failure_deployment_hook(
-        self, request_data: Mapping[str, Any], exception: Exception, call_type: object, fallback_depth: int | None = None
-    ) -> None:
-        """Called by LiteLLM after each failed attempt."""
-        if call := self._calls.get(request_data.get("litellm_call_id", "")):
-            call.request.fail(_status(exception))
-            call.end()
+    async def async_close_proxy(self) -> None:
+        """Called when the proxy stops. Sends the last reports."""
+        for matcher in self._matchers.values():
+            await matcher.client.close()
 
-    async def async_log_success_event(self, kwargs: Mapping[str, Any], response_obj: object, start_time: object, end_time: object) -> None:
-        """Called by LiteLLM after a whole response. Outside the proxy, no other hook reports the end of a stream."""
-        if call := self._calls.get(kwargs.get("litellm_call_id", "")):
-            call.request.complete()
-            call.end()
+    def _matcher(self, settings: Mapping[str, Any]) -> Matcher:
+        tenant, token_file = (settings.get(name, default) for name, default in self._defaults.items())
+        if (tenant, token_file) not in self._matchers:
+            client = self._new_client(tenant=tenant, token=Path(token_file).read_text if token_file else None)
+            self._matchers[tenant, token_file] = Matcher(client)
+        return self._matchers[tenant, token_file]
 
-    def _warn(self, model: str, endpoints: list[str], consequence: str) -> None:
-        if model not in self._warned_models and len(self._warned_models) < _MAX_WARNINGS:
+    async def _listed_fleet(self, matcher: Matcher, picked: Deployment, candidates: Sequence[Deployment]) -> "_Fleet | None":
+        """Returns the engines of the deployments that can replace the picked one; None if that one doesn't stand for an engine."""
+        shape, model = _shape(picked), _model_name(picked)
+        alike = {_endpoint(each): each for each in (*candidates, picked) if _endpoint(each) and _shape(each) == shape}
+        match = await matcher.match(model, list(alike))
+        known = set(match.engines.values())
+        # An engine may lack its sidecar. A provider that serves the same model has a key of its own, which may be in the environment.
+        keys = {_api_key(alike[name]) for name in known} - {None}
+        further = [name for name in alike if name not in known and _api_key(alike[name]) in keys]
+        if len(known) < len(alike) and model not in self._warned_models and len(self._warned_models) < _MAX_WARNINGS:
             self._warned_models.add(model)
             _LOG.warning(
-                "prefixd knows no engine of the model %r at the deployments %s, %s: compare with `prefixd ctl replicas`",
+                "prefixd knows no engine of the model %r at %s. Unless that is a provider, compare with `prefixd ctl replicas`, "
+                "or set `prefixd: {engines: all}` in the deployment's model_info",
                 model,
-                ", ".join(endpoints),
-                consequence,
+                ", ".join(sorted(alike.keys() - known)),
             )
+        if _endpoint(picked) not in (*known, *further):
+            return None
+        return _Fleet(picked, [*match.engines, *(_root(alike[name]) for name in further)], match, alike)
 
 
-def _candidates(deployments: list[Deployment], arguments: Mapping[str, Any]) -> list[Deployment]:
-    """Returns the deployments among which prefixd chooses. LiteLLM's later filters must accept each, or the request would fail."""
-    has_other_tags = any(each["litellm_params"].get("tags") != deployments[0]["litellm_params"].get("tags") for each in deployments)
-    # LiteLLM replaces the ids of responses with its own, which name the deployment.
-    if has_other_tags or arguments.get("_target_order") is not None or arguments.get("previous_response_id"):
-        return []
-    tried = {*(arguments.get("_excluded_deployment_ids") or ()), *(arguments.get("_retry_skipped_deployment_ids") or ())}
-    left = [each for each in deployments if each.get("model_info", {}).get("id") not in tried]
-    first_order = min(map(_order, left), default=0)
-    left = [each for each in left if _order(each) == first_order and _endpoint(each)]
-    return [each for each in left if _model_name(each["litellm_params"]) == _model_name(left[0]["litellm_params"])]
+@dataclass(frozen=True, slots=True)
+class _Fleet:
+    """The engines that may serve a request of a deployment."""
+
+    picked: Deployment
+    engines: list[str] | None = None
+    """Their URLs; None for all engines of the model."""
+    match: Match | None = None
+    deployments: Mapping[str, Deployment] | None = None
+    """By endpoint."""
+
+    def place(self, url: httpx.URL, path: str) -> tuple[Deployment, httpx.URL]:
+        """Returns the deployment of the engine at a URL, and the URL at which LiteLLM reaches it."""
+        if self.match is None or self.deployments is None:
+            return self.picked, url
+        name = self.match.endpoints.get(endpoint(f"{url.scheme}://{url.netloc.decode()}"), _endpoint(self.picked))
+        deployment = self.deployments[name]
+        # Certificates and the settings of HTTP proxies have the deployment's name for the engine.
+        return deployment, url if name in self.match.services else httpx.URL(_root(deployment) + path)
 
 
-def _order(deployment: Deployment) -> float:
-    order = deployment["litellm_params"].get("order")
-    return order if isinstance(order, int) else math.inf
+class _DeploymentTransport(httpx.AsyncBaseTransport):
+    """Routes a request that LiteLLM has addressed to a deployment. Without an engine, the request goes to that deployment."""
+
+    def __init__(self, prefixd: AsyncClient, fleet: _Fleet, options: ChooseOptions, connections: httpx.AsyncClient) -> None:
+        self._prefixd = prefixd
+        self._fleet = fleet
+        self._options = options
+        self._connections = connections
+
+    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        await request.aread()
+        url, picked = request.url, self._fleet.picked
+        path = url.raw_path.decode().removeprefix(httpx.URL(_root(picked)).raw_path.decode().rstrip("/"))
+
+        async def send(routed: httpx.Request) -> httpx.Response:
+            return await self._send(routed, *self._fleet.place(routed.url, path))
+
+        relative = httpx.Request(request.method, f"http://prefixd{path}", headers=request.headers, content=request.content)
+        relative.extensions = request.extensions
+        adapter = AsyncTransport(self._prefixd, httpx.MockTransport(send), **self._options)
+        response: httpx.Response = await adapter.handle_async_request(relative)
+        chosen = response.extensions.get("prefixd")
+        if chosen is None:
+            return await self._send(request, picked, url)
+        prediction = {"engine": chosen.engine or "", "reason": chosen.reason, "cached-tokens": str(chosen.cached_tokens)}
+        response.headers.update({f"x-prefixd-{name}": value for name, value in prediction.items() if value.isascii()})
+        return response
+
+    async def _send(self, request: httpx.Request, deployment: Deployment, url: httpx.URL) -> httpx.Response:
+        """Sends a request with only the deployment's own key. LiteLLM may have added another one, such as OPENAI_API_KEY."""
+        headers = httpx.Headers(
+            [(name, value) for name, value in request.headers.raw if name.decode().lower() not in ("host", *_KEY_HEADERS)]
+        )
+        if key := _api_key(deployment):
+            headers["authorization"] = f"Bearer {key}"
+            headers.update({name: key for name in _KEY_HEADERS[1:] if name in request.headers})
+        for parameter in ("headers", "extra_headers"):
+            configured = deployment["litellm_params"].get(parameter) or {}
+            headers.update({name: value for name, value in configured.items() if name.lower() in _KEY_HEADERS})
+        own = httpx.Request(request.method, url, headers=headers, content=request.content, extensions=request.extensions)
+        return await self._connections.send(own, stream=True, follow_redirects=False)
+
+
+class _HttpClient(AsyncHTTPHandler):  # type: ignore[misc]
+    """The argument `client` of LiteLLM's calls. Depending on provider and API, LiteLLM uses it as its own class or as OpenAI's client."""
+
+    def __init__(self, transport: _DeploymentTransport, api_base: str) -> None:
+        client = httpx.AsyncClient(transport=transport, headers=get_default_headers(), timeout=600, trust_env=False)
+        super().__init__(client=client, timeout=600)
+        self._api_base = api_base
+
+    @functools.cached_property
+    def _sdk(self) -> openai.AsyncOpenAI:
+        # The transport sets the key, and retries.
+        return openai.AsyncOpenAI(base_url=self._api_base, api_key="none", http_client=self.client, max_retries=0)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__") or "_api_base" not in vars(self):
+            raise AttributeError(name)
+        return getattr(self._sdk, name)
+
+    async def post(self, *arguments: Any, **keywords: Any) -> Any:
+        """Both classes have this method."""
+        post = self._sdk.post if "cast_to" in keywords else super().post
+        return await post(*arguments, **keywords)
+
+
+@functools.lru_cache(maxsize=64)
+def _connections(ssl_verify: bool | str | None) -> Any:
+    """Returns shared connections with LiteLLM's settings for TLS and HTTP proxies."""
+    # vLLM closes an idle connection after 5 s.
+    return AsyncHTTPHandler(ssl_verify=ssl_verify, keepalive_timeout=2)
+
+
+def _settings(deployment: Deployment) -> Mapping[str, Any]:
+    """Returns the deployment's settings for prefixd. Invalid ones fail the request, which could otherwise reach a provider."""
+    settings = deployment["model_info"].get("prefixd") or {}
+    is_valid = isinstance(settings, Mapping) and settings.keys() <= _SETTINGS and all(isinstance(value, str) for value in settings.values())
+    if not is_valid or settings.get("engines", "listed") not in ("all", "listed") or (settings and not _endpoint(deployment)):
+        raise ValueError("model_info.prefixd takes `engines: all`, `tenant` and `token_file`, and the deployment needs an api_base")
+    return settings
+
+
+def _whole_group(deployment: Deployment) -> Sequence[Deployment]:
+    """Returns all deployments of the proxy that have the same model_name."""
+    proxy_router = getattr(sys.modules.get("litellm.proxy.proxy_server"), "llm_router", None)
+    return (proxy_router.registry().deployments(deployment["model_name"]) or ()) if proxy_router else ()
+
+
+def _shape(deployment: Deployment) -> tuple[object, ...]:
+    """Returns what two deployments must have in common, so that the engine of one can serve the request of the other."""
+    parameters, info = deployment["litellm_params"], deployment["model_info"]
+    shared = {name: value for name, value in parameters.items() if name not in _OWN_PARAMETERS}
+    return shared, *(info.get(name) for name in ("prefixd", "team_id", "access_groups"))
+
+
+def _api_key(deployment: Deployment) -> str | None:
+    """Returns the deployment's own key; None if LiteLLM would take that of a provider from the environment."""
+    parameters = with_named_credential(deployment["litellm_params"])
+    is_vllm = "hosted_vllm" in (parameters["model"].partition("/")[0], parameters.get("custom_llm_provider"))
+    return parameters.get("api_key") or (os.environ.get("HOSTED_VLLM_API_KEY", "") if is_vllm else None)
+
+
+def _root(deployment: Deployment) -> str:
+    """Returns the URL to which the paths of the APIs are added, such as /v1/responses."""
+    api_base: str = deployment["litellm_params"]["api_base"]
+    return api_base.rstrip("/").removesuffix("/chat/completions").removesuffix("/messages").removesuffix("/v1")
 
 
 def _endpoint(deployment: Deployment) -> str:
     return endpoint(deployment["litellm_params"].get("api_base") or "")
 
 
-def _model_name(settings: Mapping[str, Any]) -> str:
-    """Returns the engine's name of the model. LiteLLM puts the provider in front of it, unless another setting has the provider."""
-    model: str = settings["model"]
-    if provider := settings.get("custom_llm_provider"):
+def _model_name(deployment: Deployment) -> str:
+    """Returns the engine's name of the model. LiteLLM puts the provider in front of it, unless another parameter has the provider."""
+    model: str = deployment["litellm_params"]["model"]
+    if provider := deployment["litellm_params"].get("custom_llm_provider"):
         return model.removeprefix(f"{provider}/")
     return model.split("/", 1)[-1]
 
 
-def _path(messages: list[Any] | None, arguments: Mapping[str, Any]) -> str | None:
-    """Returns the path of the request's API; None if the request has no prompt that an engine caches."""
-    if call_type := getattr(arguments.get("litellm_logging_obj"), "call_type", None):
-        return _PATHS.get(call_type)
-    if messages:
-        return "/v1/messages" if "system" in arguments else "/v1/chat/completions"
-    return "/v1/responses" if "input" in arguments else None
-
-
-def _body(path: str, messages: list[Any] | None, arguments: Mapping[str, Any]) -> str:
-    """Rebuilds the client's request from the arguments of LiteLLM's call."""
-    extra = arguments.get("extra_body")
-    fields = {**arguments, **extra} if isinstance(extra, dict) else arguments
-    body = {name: value for name, value in fields.items() if name in _FIELDS and value is not None}
-    if path == "/v1/completions" and messages:
-        # LiteLLM passes the prompt as a message.
-        body.setdefault("prompt", messages[0].get("content"))
-    elif path != "/v1/responses":
-        body["messages"] = messages or arguments.get("messages")
-    return json.dumps(body, default=lambda value: value.model_dump(exclude_none=True) if hasattr(value, "model_dump") else None)
-
-
-def _status(error: Exception) -> int:
-    status = getattr(error, "status_code", 0)
-    return status if isinstance(status, int) and 0 <= status < 600 else 0
-
-
-_token_file = os.environ.get("PREFIXD_TOKEN_FILE")
-_tls_ca = os.environ.get("PREFIXD_CLIENT_TLS_CA")
-router = PrefixdRouter(
-    AsyncClient(
-        os.environ.get("PREFIXD_SERVER", "127.0.0.1:9090"),
-        tenant=os.environ.get("PREFIXD_TENANT", "default"),
-        token=Path(_token_file).read_text if _token_file else None,
-        credentials=grpc.ssl_channel_credentials(Path(_tls_ca).read_bytes()) if _tls_ca else None,
-    )
-)
+router = PrefixdRouter()

@@ -70,7 +70,8 @@ class PrefixdRequestRouter(RequestRouter):  # type: ignore[misc]
 
         body, path = _encode(self.read_body(pending_request))
         model = pending_request.metadata.multiplexed_model_id or self.model
-        request = await self.client.choose(body, path, model=model, engines=available)
+        # Ray routes only a few requests at a time, so a waiting request would hold back those that have room.
+        request = await self.client.choose(body, path, model=model, engines=available, max_wait=0)
         chosen = available.get(request.engine)
         if chosen is None:
             request.cancel()
@@ -116,6 +117,6 @@ def _encode(fields: dict[str, Any]) -> tuple[str, str]:
         path = "/v1/responses" if "input" in fields else "/v1/completions"
     try:
         return json.dumps(fields, skipkeys=True, default=lambda _: None), path
-    except ValueError, RecursionError:
+    except (ValueError, RecursionError):
         # An exception would make Ray keep the request for ever.
         return "{}", path

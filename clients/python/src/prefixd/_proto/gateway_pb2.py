@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _POOL.AddSerializedFile(b'\n prefixd/gateway/v1/gateway.proto\x12\x12prefixd.gateway.v1\"\xe8\x01\n\rChooseRequest\x12\x11\n\ttenant_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x06\x12\x0c\n\x04path\x18\x03 \x01(\t\x12\x0c\n\x04\x62ody\x18\x04 \x01(\x0c\x12\x11\n\ttoken_ids\x18\x05 \x03(\x07\x12\r\n\x05model\x18\x06 \x01(\t\x12\x12\n\ncache_salt\x18\x07 \x01(\t\x12\x18\n\x10\x65xcluded_engines\x18\x08 \x03(\t\x12\x17\n\x0f\x61llowed_engines\x18\t \x03(\t\x12\x0c\n\x04pool\x18\n \x01(\t\x12\x1d\n\x15known_engines_version\x18\x0b \x01(\x06\"\xec\x01\n\x0e\x43hooseResponse\x12*\n\x06\x65ngine\x18\x01 \x01(\x0b\x32\x1a.prefixd.gateway.v1.Engine\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x15\n\rprompt_tokens\x18\x03 \x01(\r\x12\x15\n\rcached_tokens\x18\x04 \x01(\r\x12\x10\n\x08is_exact\x18\x05 \x01(\x08\x12\x17\n\x0f\x65ngines_version\x18\x06 \x01(\x06\x12+\n\x07\x65ngines\x18\x07 \x03(\x0b\x32\x1a.prefixd.gateway.v1.Engine\x12\x18\n\x10prefer_this_node\x18\x08 \x01(\x08\"\x93\x01\n\x06\x45ngine\x12\x12\n\nreplica_id\x18\x01 \x01(\t\x12\x0b\n\x03url\x18\x02 \x01(\t\x12\x38\n\x07headers\x18\x03 \x03(\x0b\x32\'.prefixd.gateway.v1.Engine.HeadersEntry\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"Z\n\x15ReportProgressRequest\x12\x11\n\ttenant_id\x18\x01 \x01(\t\x12.\n\x08progress\x18\x02 \x03(\x0b\x32\x1c.prefixd.gateway.v1.Progress\"\x18\n\x16ReportProgressResponse\"\xc7\x01\n\x08Progress\x12\x12\n\nrequest_id\x18\x01 \x01(\x06\x12\x31\n\x05\x65vent\x18\x02 \x01(\x0e\x32\".prefixd.gateway.v1.Progress.Event\x12\x0e\n\x06status\x18\x03 \x01(\r\x12\x13\n\x0bresponse_id\x18\x04 \x01(\t\"O\n\x05\x45vent\x12\x0b\n\x07RUNNING\x10\x00\x12\x0f\n\x0b\x46IRST_TOKEN\x10\x01\x12\r\n\tCOMPLETED\x10\x02\x12\n\n\x06\x46\x41ILED\x10\x03\x12\r\n\tCANCELLED\x10\x04\x32\xc3\x01\n\x07Gateway\x12O\n\x06\x43hoose\x12!.prefixd.gateway.v1.ChooseRequest\x1a\".prefixd.gateway.v1.ChooseResponse\x12g\n\x0eReportProgress\x12).prefixd.gateway.v1.ReportProgressRequest\x1a*.prefixd.gateway.v1.ReportProgressResponseb\x06proto3')
+DESCRIPTOR = _POOL.AddSerializedFile(b'\n prefixd/gateway/v1/gateway.proto\x12\x12prefixd.gateway.v1\"\xf9\x03\n\rChooseRequest\x12\x11\n\ttenant_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x06\x12\x0c\n\x04path\x18\x03 \x01(\t\x12\x0c\n\x04\x62ody\x18\x04 \x01(\x0c\x12\x11\n\ttoken_ids\x18\x05 \x03(\x07\x12\r\n\x05model\x18\x06 \x01(\t\x12\x12\n\ncache_salt\x18\x07 \x01(\t\x12\x18\n\x10\x65xcluded_engines\x18\x08 \x03(\t\x12\x17\n\x0f\x61llowed_engines\x18\t \x03(\t\x12\x0c\n\x04pool\x18\n \x01(\t\x12\x1d\n\x15known_engines_version\x18\x0b \x01(\x06\x12\x18\n\x0bmax_wait_ms\x18\x0c \x01(\rH\x00\x88\x01\x01\x12\x1a\n\x12waiting_request_id\x18\r \x01(\x06\x12\x11\n\twaited_ms\x18\x0e \x01(\r\x12\x0e\n\x06\x63lient\x18\x0f \x01(\t\x12\x0e\n\x06weight\x18\x10 \x01(\r\x12\x10\n\x08priority\x18\x11 \x01(\x11\x12\x0f\n\x07session\x18\x12 \x01(\t\x12\x0e\n\x06log_id\x18\x13 \x01(\t\x12\x13\n\x0btraceparent\x18\x14 \x01(\t\x12:\n\x0f\x66\x61iled_attempts\x18\x15 \x03(\x0b\x32!.prefixd.gateway.v1.FailedAttempt\x12\x12\n\nelapsed_ms\x18\x16 \x01(\rB\x0e\n\x0c_max_wait_ms\"3\n\rFailedAttempt\x12\x12\n\nreplica_id\x18\x01 \x01(\t\x12\x0e\n\x06status\x18\x02 \x01(\r\"\x9c\x02\n\x0e\x43hooseResponse\x12*\n\x06\x65ngine\x18\x01 \x01(\x0b\x32\x1a.prefixd.gateway.v1.Engine\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x15\n\rprompt_tokens\x18\x03 \x01(\r\x12\x15\n\rcached_tokens\x18\x04 \x01(\r\x12\x10\n\x08is_exact\x18\x05 \x01(\x08\x12\x17\n\x0f\x65ngines_version\x18\x06 \x01(\x06\x12+\n\x07\x65ngines\x18\x07 \x03(\x0b\x32\x1a.prefixd.gateway.v1.Engine\x12\x18\n\x10prefer_this_node\x18\x08 \x01(\x08\x12\x16\n\x0emax_body_bytes\x18\t \x01(\r\x12\x16\n\x0eretry_after_ms\x18\n \x01(\r\"\x93\x01\n\x06\x45ngine\x12\x12\n\nreplica_id\x18\x01 \x01(\t\x12\x0b\n\x03url\x18\x02 \x01(\t\x12\x38\n\x07headers\x18\x03 \x03(\x0b\x32\'.prefixd.gateway.v1.Engine.HeadersEntry\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"Z\n\x15ReportProgressRequest\x12\x11\n\ttenant_id\x18\x01 \x01(\t\x12.\n\x08progress\x18\x02 \x03(\x0b\x32\x1c.prefixd.gateway.v1.Progress\"\x18\n\x16ReportProgressResponse\"\xce\x02\n\x08Progress\x12\x12\n\nrequest_id\x18\x01 \x01(\x06\x12\x31\n\x05\x65vent\x18\x02 \x01(\x0e\x32\".prefixd.gateway.v1.Progress.Event\x12\x0e\n\x06status\x18\x03 \x01(\r\x12\x13\n\x0bresponse_id\x18\x04 \x01(\t\x12\x15\n\rprompt_tokens\x18\x05 \x01(\r\x12\x1a\n\rcached_tokens\x18\x06 \x01(\rH\x00\x88\x01\x01\x12\x1a\n\routput_tokens\x18\x07 \x01(\rH\x01\x88\x01\x01\x12\x12\n\nis_retried\x18\x08 \x01(\x08\"O\n\x05\x45vent\x12\x0b\n\x07RUNNING\x10\x00\x12\x0f\n\x0b\x46IRST_TOKEN\x10\x01\x12\r\n\tCOMPLETED\x10\x02\x12\n\n\x06\x46\x41ILED\x10\x03\x12\r\n\tCANCELLED\x10\x04\x42\x10\n\x0e_cached_tokensB\x10\n\x0e_output_tokens2\xc3\x01\n\x07Gateway\x12O\n\x06\x43hoose\x12!.prefixd.gateway.v1.ChooseRequest\x1a\".prefixd.gateway.v1.ChooseResponse\x12g\n\x0eReportProgress\x12).prefixd.gateway.v1.ReportProgressRequest\x1a*.prefixd.gateway.v1.ReportProgressResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,21 +34,23 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ENGINE_HEADERSENTRY']._loaded_options = None
   _globals['_ENGINE_HEADERSENTRY']._serialized_options = b'8\001'
   _globals['_CHOOSEREQUEST']._serialized_start=57
-  _globals['_CHOOSEREQUEST']._serialized_end=289
-  _globals['_CHOOSERESPONSE']._serialized_start=292
-  _globals['_CHOOSERESPONSE']._serialized_end=528
-  _globals['_ENGINE']._serialized_start=531
-  _globals['_ENGINE']._serialized_end=678
-  _globals['_ENGINE_HEADERSENTRY']._serialized_start=632
-  _globals['_ENGINE_HEADERSENTRY']._serialized_end=678
-  _globals['_REPORTPROGRESSREQUEST']._serialized_start=680
-  _globals['_REPORTPROGRESSREQUEST']._serialized_end=770
-  _globals['_REPORTPROGRESSRESPONSE']._serialized_start=772
-  _globals['_REPORTPROGRESSRESPONSE']._serialized_end=796
-  _globals['_PROGRESS']._serialized_start=799
-  _globals['_PROGRESS']._serialized_end=998
-  _globals['_PROGRESS_EVENT']._serialized_start=919
-  _globals['_PROGRESS_EVENT']._serialized_end=998
-  _globals['_GATEWAY']._serialized_start=1001
-  _globals['_GATEWAY']._serialized_end=1196
+  _globals['_CHOOSEREQUEST']._serialized_end=562
+  _globals['_FAILEDATTEMPT']._serialized_start=564
+  _globals['_FAILEDATTEMPT']._serialized_end=615
+  _globals['_CHOOSERESPONSE']._serialized_start=618
+  _globals['_CHOOSERESPONSE']._serialized_end=902
+  _globals['_ENGINE']._serialized_start=905
+  _globals['_ENGINE']._serialized_end=1052
+  _globals['_ENGINE_HEADERSENTRY']._serialized_start=1006
+  _globals['_ENGINE_HEADERSENTRY']._serialized_end=1052
+  _globals['_REPORTPROGRESSREQUEST']._serialized_start=1054
+  _globals['_REPORTPROGRESSREQUEST']._serialized_end=1144
+  _globals['_REPORTPROGRESSRESPONSE']._serialized_start=1146
+  _globals['_REPORTPROGRESSRESPONSE']._serialized_end=1170
+  _globals['_PROGRESS']._serialized_start=1173
+  _globals['_PROGRESS']._serialized_end=1507
+  _globals['_PROGRESS_EVENT']._serialized_start=1392
+  _globals['_PROGRESS_EVENT']._serialized_end=1471
+  _globals['_GATEWAY']._serialized_start=1510
+  _globals['_GATEWAY']._serialized_end=1705
 # @@protoc_insertion_point(module_scope)

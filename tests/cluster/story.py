@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Follows the guide of the index and the runbook under load, in a new namespace of the cluster that the kubeconfig names. See README.md."""
+"""Follows the chart's guide under load, in a new namespace of the cluster that the kubeconfig names. See README.md."""
 
 import argparse
 import collections
@@ -18,7 +18,6 @@ import time
 import objects
 
 RUNBOOK = (objects.ROOT / "deploy/statefulset/README.md").read_text()
-GUIDE = (objects.ROOT / "docs/index/run-the-index.md").read_text()
 NODES = "app.kubernetes.io/instance=prefixd,app.kubernetes.io/component=node"
 # Time for the news of a pod to reach the nodes and Envoy.
 DELAY = 3
@@ -113,9 +112,9 @@ class Story:
             elif was_candidate:
                 periods[-1][3] = time.time()
 
-    def runbook(self, section, block=0, page=RUNBOOK, values=""):
+    def runbook(self, section, block=0, values=""):
         """Runs a block of commands. Only the image, the user id, a namespace, a folder and `values` differ from the page."""
-        text = re.search(rf"^#+ {section}\n(.*?)(^## |\Z)", page, re.S | re.M)[1]
+        text = re.search(rf"^#+ {section}\n(.*?)(^## |\Z)", RUNBOOK, re.S | re.M)[1]
         return self.shell(re.findall(r"```sh\n(.*?)```", text, re.S)[block], values)
 
     def shell(self, commands, values=""):
@@ -210,20 +209,20 @@ class Story:
         values = "" if self.args.all else "--set stopDelaySeconds=1"
         with self.step("install the index alone, and test it"):
             with self.uneven_machines_without_zones():
-                assert "Succeeded" in self.runbook("On Kubernetes", page=GUIDE, values=values)
+                assert "Succeeded" in self.runbook("Install the chart", values=values)
             assert of_nodes("spec.securityContext.runAsUser") == [str(USER)] * 3
             wait_until("three voters", self.is_healthy)
             notes = run("helm", "get", "notes", "prefixd")
             assert self.server in notes, notes
             first_call = [line for line in notes.splitlines() if " exec " in line]
             assert "PREFIX_MATCH" in run("bash", "-ec", "\n".join(first_call))
-            assert "PREFIX_MATCH" in self.runbook("On Kubernetes", 1, GUIDE)
+            assert "PREFIX_MATCH" in self.runbook("Install the chart", 1)
 
     def apply_index(self):
         with self.step("install the index without a Helm release"):
             self.runbook("Install without a Helm release")
             wait_until("three voters", self.is_healthy)
-            assert "PREFIX_MATCH" in self.runbook("On Kubernetes", 1, GUIDE)
+            assert "PREFIX_MATCH" in self.runbook("Install the chart", 1)
 
     def on_client(self, line, **options):
         return kubectl(f"exec -n {self.client_namespace} client -- prefixd {line} --server {self.server}", **options)
@@ -298,7 +297,7 @@ class Story:
     def lose_leader(self):
         with self.step("delete the leader's pod under lookups and reports"), self.lookups_and_reports("deleted"):
             old_leader = leader()
-            assert "PREFIX_MATCH" in self.runbook("Lose the leader", page=GUIDE)
+            assert "PREFIX_MATCH" in self.runbook("Lose the leader")
             assert leader() != old_leader
             wait_until("three voters", self.is_healthy)
         if not self.args.power:

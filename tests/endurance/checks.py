@@ -1,12 +1,19 @@
-"""The checks after each fault. They run while the traffic continues, and raise `Failure`."""
+"""The checks after each fault, while the traffic continues, and those of the end. They raise `Failure`."""
 
 import functools
 import pathlib
 
-from deployment import Failure, eventually
+from deployment import Failure, Node, eventually
 
 # A comparison that has to skip more of the entries proves too little.
 MAX_CHANGED_SHARE = 0.25
+# What a node holds for requests that haven't ended.
+LOAD_METRICS = [
+    "prefixd_admission_waiting_requests",
+    "prefixd_replica_open_tokens",
+    "prefixd_replica_queued_tokens",
+    "prefixd_route_memory_bytes",
+]
 
 
 def check_processes(processes):
@@ -60,3 +67,16 @@ async def wait_for_watcher(durable_reports, watcher):
             raise Failure("the watcher doesn't receive a new entry")
 
     await eventually(check_received)
+
+
+async def check_busy(nodes: list[Node]) -> None:
+    """Checks that the nodes show every kind of load, without which `check_idle` would prove nothing."""
+    metrics = [await node.metrics() for node in nodes]
+    if absent := [name for name in LOAD_METRICS if not any(sums[name] for sums in metrics)]:
+        raise Failure(f"the caches overflow, but these metrics are 0 on all nodes: {absent}")
+
+
+async def check_idle(nodes: list[Node]) -> None:
+    metrics = {node.name: await node.metrics() for node in nodes}
+    if left := [f"{node}: {name} {sums[name]:g}" for node, sums in metrics.items() for name in LOAD_METRICS if sums[name]]:
+        raise Failure(f"the traffic has ended, but load remains: {left}")

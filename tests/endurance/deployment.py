@@ -1,6 +1,7 @@
 """The processes under test: three nodes with mutual TLS and tokens, each in a network namespace, and the sidecars."""
 
 import asyncio
+import collections
 import json
 import os
 import pathlib
@@ -10,6 +11,7 @@ import signal
 import subprocess
 import time
 
+import aiohttp
 import grpc
 from prefixd import AsyncClient
 
@@ -17,6 +19,7 @@ HOSTS = {"n0": "10.9.0.10", "n1": "10.9.0.11", "n2": "10.9.0.12"}
 SERVERS = ",".join(f"{host}:9090" for host in HOSTS.values())
 PEERS = ",".join(f"{name}={host}:9091" for name, host in HOSTS.items())
 WAIT_SECONDS = 120
+TOKENIZERS = "tokenizers"
 SHIM_SOURCE = pathlib.Path(__file__).resolve().parents[1] / "harness/src/shim.c"
 # Imitates a kernel whose transparent huge pages are set to `always`, on which a process needs the most memory.
 HUGE_PAGES = {"LD_PRELOAD": "./shim.so", "PREFIXD_SHIM_HUGE_PAGES": "always"}
@@ -90,6 +93,7 @@ class Node(Process):
         command += [f"--tls-cert-file={name}.crt", f"--tls-key-file={name}.key", "--tls-client-ca-file=ca.crt"]
         command += [f"--node-tls-cert-file={name}.crt", f"--node-tls-key-file={name}.key", "--node-tls-ca-file=ca.crt"]
         command += ["--tenant-token-file=tokens", "--match-rule=deepest-block"]
+        command += [f"--http-addr={self.host}:8080", f"--tokenizer-models-dir={TOKENIZERS}"]
         super().__init__(name, command)
 
     async def create_namespace(self):
@@ -112,6 +116,20 @@ class Node(Process):
         # The command fails unless the node is ready.
         await self.ctl("status")
 
+    async def metrics(self) -> dict[str, float]:
+        """Returns the sum of the series of each metric."""
+        try:
+            async with aiohttp.request("GET", f"http://{self.host}:8080/metrics", raise_for_status=True) as response:
+                page = await response.text()
+        except aiohttp.ClientError as error:
+            raise Failure(f"{self.name} has no metrics: {error}") from error
+        sums: dict[str, float] = collections.defaultdict(float)
+        for line in page.splitlines():
+            if line and not line.startswith("#"):
+                series, value = line.rsplit(" ", 1)
+                sums[series.partition("{")[0]] += float(value)
+        return sums
+
 
 class Cluster:
     """The nodes and their credentials, in the current directory."""
@@ -124,7 +142,6 @@ class Cluster:
         await run("cc", "-std=gnu23", "-shared", "-fPIC", "-O2", "-U_FORTIFY_SOURCE", "-o", "shim.so", str(SHIM_SOURCE), "-ldl", "-lpthread")
         # `ip netns` keeps its files in /run.
         await run("mount", "--types=tmpfs", "none", "/run")
-        await ip("link set lo up")
         await ip("link add switch address 02:00:00:00:00:01 up type bridge")
         await ip("address add 10.9.0.1/24 dev switch")
         await create_certificate("ca")

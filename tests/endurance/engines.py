@@ -213,7 +213,7 @@ class ContractEngine(Engine):
 
 
 def plain_channel():
-    """Returns a channel with the balancing and the keepalive of "Configure the client" in docs/index/contract.md."""
+    """Returns a channel with the balancing and the keepalive of "Configure the client" in docs/grpc-api.md."""
     config = {"loadBalancingConfig": [{"round_robin": {}}], "healthCheckConfig": {"serviceName": ""}}
     options = {
         "grpc.service_config": json.dumps(config),

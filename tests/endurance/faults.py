@@ -12,13 +12,14 @@ from engines import SidecarEngine
 class Faults:
     """A restart would hide a leak, so the first sidecar never restarts, and the first node only in the first two faults."""
 
-    def __init__(self, cluster, gateways, durable_reports, seed):
+    def __init__(self, cluster, gateways, chat_engines, durable_reports, seed):
         self.cluster = cluster
         self.nodes = cluster.nodes
         self.lasting_node = cluster.nodes[0]
         self.restartable_nodes = cluster.nodes[1:]
         self.lasting_engine = gateways[0].engines[0]
         self.gateways = gateways
+        self.chat_engines = chat_engines
         self.durable_reports = durable_reports
         self.random = random.Random(seed)
 
@@ -146,7 +147,8 @@ class Faults:
         return chosen
 
     def choose_sidecars(self):
-        return [engine.sidecar for engine in self.choose_engines() if isinstance(engine, SidecarEngine)]
+        engines = [engine for engine in self.choose_engines() if isinstance(engine, SidecarEngine)]
+        return [engine.sidecar for engine in [*engines, self.random.choice(self.chat_engines)]]
 
     async def kill_sidecars(self):
         await self.restart(self.choose_sidecars())
@@ -155,7 +157,7 @@ class Faults:
         await self.restart(self.choose_sidecars(), delete_data=True)
 
     async def restart_engines(self):
-        engines = self.choose_engines()
+        engines = [*self.choose_engines(), self.random.choice(self.chat_engines)]
         for engine in engines:
             await engine.stop()
         await self.outage()

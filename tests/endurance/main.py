@@ -18,8 +18,9 @@ import psutil
 from prefixd import UnavailableError
 
 import resources
-from checks import check_entries, check_processes
-from deployment import Cluster, Failure, eventually
+from chats import CHAT_TENANT, OVERFLOW_AGENTS, STEADY_AGENTS, Agents
+from checks import check_busy, check_entries, check_idle, check_processes
+from deployment import Cluster, Failure, Process, eventually, ip
 from engines import MODEL, ContractEngine, Segment, SidecarEngine
 from faults import Faults
 from results import ENTRIES, HEALING_SECONDS, Fault, Results
@@ -36,12 +37,16 @@ CAPACITY_MARGIN = 1.1
 SAMPLE_SECONDS = 10
 # The range of the time for which recall is measured, between the healing of a fault and the checks of the entries.
 QUIET_SECONDS = (45, 105)
+# A place in the queue expires after 2 s. A request expires after 20 s, which would hide that its end wasn't reported.
+IDLE_SECONDS = 10
 
 
 class Run:
-    def __init__(self, options):
+    def __init__(self, options, seed):
         self.options = options
+        self.seed = seed
         self.cluster = Cluster(options.binary)
+        self.agents = Agents(options.binary, seed)
         self.sidecars = []
         self.tasks = []
 
@@ -60,7 +65,9 @@ class Run:
         return engine
 
     async def start(self):
-        await self.cluster.start([LARGE_TENANT, SMALL_TENANT])
+        await ip("link set lo up")
+        await self.agents.start_engines()
+        await self.cluster.start([LARGE_TENANT, SMALL_TENANT, CHAT_TENANT])
         large_blocks = int(CAPACITY_MARGIN * self.options.entries / LARGE_ENGINES)
         large_engines = [self.sidecar_engine(LARGE_TENANT, large_blocks) for _ in range(LARGE_ENGINES)]
         small_engines = [self.sidecar_engine(SMALL_TENANT, SMALL_ENGINE_BLOCKS) for _ in range(2)]
@@ -81,6 +88,13 @@ class Run:
         for gateway, conversations in [(large, 130), (small, 50)]:
             for _ in range(conversations):
                 self.spawn(gateway.play_conversations())
+
+        # The last gateway calls only the measured node, which thus gets chats even if another node owns the model.
+        chat_clients = [self.cluster.client("lookup", CHAT_TENANT) for _ in range(3)]
+        await self.agents.connect([*chat_clients, self.cluster.client("lookup", CHAT_TENANT, first_node)])
+        self.sidecars += [engine.sidecar for engine in self.agents.engines]
+        self.spawn(self.agents.play(STEADY_AGENTS))
+        self.spawn(self.agents.overflow_periodically())
 
         self.watcher = Watcher(self.cluster.client("lookup", SMALL_TENANT))
         self.spawn(self.watcher.watch())
@@ -104,6 +118,9 @@ class Run:
                 self.results.record(ENTRIES, "index", sum(state.total_prefixes for state in states) / 1e6)
             await asyncio.sleep(SAMPLE_SECONDS)
 
+    def processes(self) -> list[Process]:
+        return [*self.cluster.nodes, *self.sidecars, *(engine.process for engine in self.agents.engines)]
+
     def turn_lookups(self):
         return [lookup for gateway in self.gateways for lookup in gateway.turn_lookups]
 
@@ -125,7 +142,7 @@ class Run:
 
         nodes = self.cluster.nodes
         with self.continue_after_failure():
-            check_processes(nodes + self.sidecars)
+            check_processes(self.processes())
             for node in nodes:
                 await node.check_ready()
             await check_entries(nodes, SMALL_TENANT, self.durable_reports, self.watcher)
@@ -136,10 +153,24 @@ class Run:
             if task.done():
                 raise RuntimeError("a part of the traffic has ended") from task.exception()
 
-    async def run(self, seed):
+    async def end_traffic(self) -> None:
+        """Cancels all requests during an overflow, and checks that the nodes keep nothing of them."""
+        self.spawn(self.agents.play(OVERFLOW_AGENTS))
+        with self.continue_after_failure():
+            await eventually(lambda: check_busy(self.cluster.nodes))
+        for task in self.tasks:
+            task.cancel()
+        await asyncio.sleep(IDLE_SECONDS)
+        with self.continue_after_failure():
+            check_processes(self.processes())
+            await check_idle(self.cluster.nodes)
+            self.results.log("no load and no place in the queue remains after the traffic")
+        await self.agents.session.close()
+
+    async def run(self):
         """Plays faults until the time is over, and returns the failures."""
         await self.start()
-        schedule = Faults(self.cluster, self.gateways, self.durable_reports, seed).schedule()
+        schedule = Faults(self.cluster, self.gateways, self.agents.engines, self.durable_reports, self.seed).schedule()
         await asyncio.sleep(HEALING_SECONDS)
         if not self.results.series[resources.ALLOCATED]:
             raise Failure("can't read the heap: the program needs its symbols, and the mimalloc that heap.py describes")
@@ -150,7 +181,11 @@ class Run:
         self.results.log(f"{len(self.durable_reports.acknowledged)} reports of the durable producer were acknowledged")
         self.results.check_totals(self.turn_lookups(), late_lookups, self.options.entries)
         self.results.check_failed_lookups(self.turn_lookups() + late_lookups)
+        self.results.check_failed_chats(self.agents.chats)
+        self.results.check_hit_rate(self.agents.chats, self.agents.overflows)
+        self.results.check_waits(self.agents.chats, self.agents.overflows)
         self.results.check_leaks(self.cluster.nodes[0].name, self.sidecars[0].name)
+        await self.end_traffic()
         self.results.record_recall(self.turn_lookups())
         self.results.plot("endurance.svg")
         for gateway in self.gateways:
@@ -195,7 +230,7 @@ def main():
     random.seed(seed)
     os.chdir(tempfile.mkdtemp(prefix="endurance-", dir="target"))
     print(f"PREFIXD_SEED={seed}; the logs and the plot are in {pathlib.Path.cwd()}", flush=True)
-    failures = asyncio.run(Run(options).run(seed))
+    failures = asyncio.run(Run(options, seed).run())
     if failures:
         sys.exit("\n".join(failures))
 

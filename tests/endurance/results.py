@@ -2,12 +2,14 @@
 
 import collections
 import dataclasses
+import math
 import statistics
 import time
 
 from matplotlib import pyplot
 
 import resources
+from chats import MAX_WAIT_SECONDS, Chat, Overflow
 from resources import ALLOCATED, BASELINE_PERIODS, LOG, MIB, OTHER_FILES, PERIOD_MINUTES, RESIDENT
 
 HEALING_SECONDS = 60
@@ -16,6 +18,14 @@ MAX_EXCESS = 0.002
 MAX_FAILED_SHARE = 0.0001
 # If more lookups fail because this program is stalled, the machine is too busy for the run.
 MAX_STALLED_SHARE = 0.002
+# A turn on the engine of the previous turn loses less than a block, or 1%. The rest is for turns that move to an idle engine.
+MIN_HIT_RATE = 0.9
+# In an overflow, at least half of the agents have no room. But a fault can take the nodes away for most of an overflow.
+MIN_HELD_CHATS = 10
+MIN_HELD_SECONDS = 1
+MIN_HOLDING_OVERFLOWS_SHARE = 0.75
+# A stall of this program lengthens a wait.
+WAIT_MARGIN_SECONDS = 2
 PLOT_STEP_SECONDS = 20
 
 RECALL = "recall, %"
@@ -102,6 +112,35 @@ class Results:
         for lookup in failed:
             durations = f"took {lookup.seconds:.2f} s, stalled for {lookup.stalled_seconds:.2f} s"
             self.log(f"  at {self.minute(lookup.time):.2f} min, {durations}: {lookup.error}")
+
+    def check_failed_chats(self, chats: list[Chat]) -> None:
+        failed = [chat for chat in chats if chat.error and not chat.has_lost_its_engine]
+        broken = sum(chat.has_lost_its_engine for chat in chats)
+        self.log(f"{len(failed)} of {len(chats)} chats failed, apart from {broken} whose engine was killed in the answer", not failed)
+        for chat in failed:
+            self.log(f"  at {self.minute(chat.time):.2f} min, through {chat.adapter}: {chat.error}")
+
+    def check_hit_rate(self, chats: list[Chat], overflows: list[Overflow]) -> None:
+        """Checks how much of the previous turn's prompt the engines had cached, outside the faults and the overflows."""
+        periods = [*self.faults, *(Fault("overflow", overflow.start, overflow.end) for overflow in overflows)]
+        later_turns = [chat for chat in chats if chat.previous_prompt_tokens and not chat.error]
+        calm = [chat for chat in later_turns if not any(period.affects(chat) for period in periods)]
+        hits = sum(min(chat.cached_tokens, chat.previous_prompt_tokens) for chat in calm)
+        rate = hits / max(sum(chat.previous_prompt_tokens for chat in calm), 1)
+        exact = sum(chat.is_exact for chat in calm)
+        self.log(f"hit rate of {len(calm)} later turns, {exact} with an exact prediction: {rate:.2%}", rate >= MIN_HIT_RATE)
+
+    def check_waits(self, chats: list[Chat], overflows: list[Overflow]) -> None:
+        longest = max(chat.waited_seconds for chat in chats)
+        self.log(f"the longest wait in the queue took {longest:.1f} s", longest <= MAX_WAIT_SECONDS + WAIT_MARGIN_SECONDS)
+        held = [chat for chat in chats if chat.wait_reason == "cache" and chat.waited_seconds >= MIN_HELD_SECONDS]
+        ended = [overflow for overflow in overflows if overflow.end < math.inf]
+        counts = [sum(overflow.start <= chat.time < overflow.end for chat in held) for overflow in ended]
+        if not counts:
+            self.log("the run is too short for an overflow")
+            return
+        holding = sum(count >= MIN_HELD_CHATS for count in counts)
+        self.log(f"chats that waited for a cache in each overflow: {counts}", holding >= MIN_HOLDING_OVERFLOWS_SHARE * len(counts))
 
     def outside_faults(self, lookups):
         return [lookup for lookup in lookups if not any(fault.affects(lookup) for fault in self.faults)]

@@ -6,7 +6,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 venv=target/endurance-venv
 [ -x $venv/bin/python ] || python3 -m venv $venv
-$venv/bin/pip install --quiet --disable-pip-version-check ./clients/python aiohttp matplotlib msgpack psutil pyzmq
+$venv/bin/pip install --quiet --disable-pip-version-check ./clients/python aiohttp httpx matplotlib msgpack psutil pyzmq
 [ -n "${PREFIXD_BINARY:-}" ] || cargo build --release
 exec unshare --map-root-user --net --pid --mount-proc --kill-child \
     $venv/bin/python -B tests/endurance/main.py "${PREFIXD_BINARY:-target/release/prefixd}" "$@"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the gateways of tests/engines into target/gateways: Envoy (40 MB) and LiteLLM. Does nothing if they are already there.
+# Installs the gateway of tests/engines into target/gateways: Envoy (40 MB). Does nothing if it is already there.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 

@@ -142,7 +142,7 @@ def route_problems(package, prefixd, folder, classification):
         if not is_native and not is_listed and f"{method} {path}" not in classification["unlisted"]:
             remedy = (
                 f"Add it to NATIVE or ADMIN in {prefixd.paths_file}, or to the common APIs in {PROXY_PATHS}. List a "
-                "path for clients in docs/router/proxy-reference.md, and check `paths_ignoring_*` for it. If "
+                "path for clients in docs/proxy-reference.md, and check `paths_ignoring_*` for it. If "
                 f"the proxy needn't know the route, give the reason under [routes] in {prefixd.kind}.toml."
             )
             yield Problem(f"The route {method} {path} in {file} isn't classified.", remedy)

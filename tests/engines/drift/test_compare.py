@@ -144,11 +144,11 @@ class Classifications(unittest.TestCase):
             changes("", lambda package: compare.problems(package, prefixd, classification))
 
     def test_the_docs_name_the_versions_that_ran_and_that_were_read(self):
-        guide = (ROOT / "docs/router/connect-engines.md").read_text().lower()
+        guide = (ROOT / "docs/supported-engines.md").read_text().lower()
         for engine in ENGINES:
             requirements = (ROOT / f"tests/engines/{engine}-requirements.txt").read_text().splitlines()
             pin = next(line for line in requirements if line.startswith((f"{engine}==", f"{engine}-cpu==")))
             has_run = pin.partition("==")[2]
             was_read = compare.load_classification(engine)["version"]
             row = f"| {engine} | {has_run} | {was_read} |"
-            self.assertTrue(row in guide, f"docs/router/connect-engines.md needs the row {row}")
+            self.assertTrue(row in guide, f"docs/supported-engines.md needs the row {row}")

@@ -96,4 +96,7 @@ def judge_cases(client: Client, model: str, cases: list[Case]) -> list[Outcome]:
             reporter.add_tokens(case.tokens)
         reporter.flush()
         _wait_until_found(client, model, cases[-1].tokens)
+        for case in cases:
+            # A node calls no answer exact before it has found a prompt of the same API.
+            _judge(client, case)
         return [Outcome(model, case.shape.name, *_judge(client, case)) for case in cases]

@@ -13,7 +13,7 @@ NODES = 3
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--prefixd", type=Path, default=PREFIXD)
-    parser.add_argument("--gateway-python", default=sys.executable, help="Python 3.14 or later with aiohttp and the client's packages")
+    parser.add_argument("--gateway-python", default=sys.executable, help="Python 3.13 or later with aiohttp and the client's packages")
     parser.add_argument("--folder", type=Path, default=FOLDER, help="folder for the results and logs")
 
 

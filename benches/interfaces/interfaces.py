@@ -2,6 +2,7 @@
 
 The floor of a call is an empty call with as many bytes as its request and its response. That of a write also has the
 commit of one block. The floor of an endpoint is /healthz and the same bytes, and that of a command is `--version`.
+An adapter's floor is three empty calls with the body: it receives the body, and sends it to a node and to an engine.
 """
 
 import argparse
@@ -18,8 +19,9 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
+from adapters import adapter_costs
 from google.protobuf.message import Message
-from node import BLOCK_TOKENS, CACHE, GATEWAY, REPORTS, WAIT_S, Node, Size, registration, update
+from node import BLOCK_TOKENS, CACHE, GATEWAY, REPORTS, WAIT_S, Node, Size, registration, thread_seconds, update
 
 from prefixd._proto import engine_pb2 as engine_pb
 from prefixd._proto import gateway_pb2 as gateway_pb
@@ -29,6 +31,7 @@ ROOT = Path(__file__).resolve().parents[2]
 SIZES = (Size(tokens=1_024, engines=8, in_flight=16), Size(tokens=131_072, engines=500, in_flight=2_000))
 ROUNDS = 15
 COMMAND_ROUNDS = 3
+MAX_RANKS = 256
 CHAT_PATH = "/v1/chat/completions"
 CLIENTS = {
     "Python": [sys.executable, "clients/python/benchmark.py"],
@@ -115,6 +118,59 @@ def reads(node: Node) -> Iterator[Row]:
 
     yield "Choose, token ids", *call_us(node, GATEWAY + "Choose", partial(later_choice, False))
     yield "Choose, chat", *call_us(node, GATEWAY + "Choose", partial(later_choice, True))
+
+
+def heartbeat(model: str, replica: str, epoch: int, ranks: int) -> engine_pb.HeartbeatRequest:
+    """Returns the heartbeat of an engine that runs four requests on each rank, and queues more."""
+    number = next(serial)
+    load = partial(engine_pb.RankReading, running_requests=4, waiting_requests=5, kv_usage=0.5)
+    loads = [load(rank=rank, queried_tokens=number, generated_tokens=number, work_counter=number) for rank in range(ranks)]
+    reading = engine_pb.EngineReading(number=number, ranks=loads)
+    return engine_pb.HeartbeatRequest(tenant_id="default", model_id=model, replica_id=replica, epoch=epoch, reading=reading)
+
+
+def gateways(node: Node) -> Iterator[Row]:
+    """Measures the queue with as many waiting requests as others are in flight, the journal, and the engines' readings."""
+    ranks = min(node.size.engines, MAX_RANKS)
+    yield "Heartbeat, with a reading", *call_us(node, REPORTS + "Heartbeat", lambda: heartbeat("m", "engine-00003", node.epochs[3], ranks))
+
+    requests = [choice(node, has_body=True) for _ in range(ROUNDS)]
+    started = thread_seconds(node.process.pid, "journal")
+    for request in requests:
+        request.log_id = str(request.request_id)
+        node.call(GATEWAY + "Choose", request)
+        end = gateway_pb.Progress(request_id=request.request_id, event=gateway_pb.Progress.COMPLETED)
+        node.call(GATEWAY + "ReportProgress", gateway_pb.ReportProgressRequest(tenant_id="default", progress=[end]))
+    time.sleep(1)
+    yield "journal, a record", 1e6 * (thread_seconds(node.process.pid, "journal") - started) / ROUNDS, transfer_us(node, 0)
+
+    poll = gateway_pb.ChooseRequest(tenant_id="default", waiting_request_id=fill_queue(node))
+    yield "Choose, a request that waits", *call_us(node, GATEWAY + "Choose", lambda: poll)
+    if not gateway_pb.ChooseResponse.FromString(node.call(GATEWAY + "Choose", poll)).retry_after_ms:
+        raise RuntimeError("the request has left the queue")
+
+
+def fill_queue(node: Node) -> int:
+    """Lets requests wait for the busy engine of another model. Returns the id of the last one."""
+    busy = registration("busy", 1)
+    busy.model_id = "busy"
+    epoch = engine_pb.RegisterResponse.FromString(node.call(REPORTS + "Register", busy)).epoch
+    waiting: list[int] = []
+    deadline = time.monotonic() + WAIT_S
+    while len(waiting) < node.size.in_flight and time.monotonic() < deadline:
+        node.call(REPORTS + "Heartbeat", heartbeat("busy", "busy", epoch, 1))
+        request = choice(node, tokens=1_024)
+        request.model, request.client, request.max_wait_ms = "busy", "batch", 50_000
+        if gateway_pb.ChooseResponse.FromString(node.call(GATEWAY + "Choose", request)).retry_after_ms:
+            waiting.append(request.request_id)
+        elif not waiting:
+            time.sleep(0.05)  # A burst would look like a fast engine.
+    return waiting[-1]
+
+
+def adapters(node: Node) -> Iterator[Row]:
+    for language, cost_us, body_bytes in adapter_costs(node):
+        yield f"{language}: adapter", cost_us, 3 * transfer_us(node, body_bytes)
 
 
 def call_us(node: Node, path: str, request: Callable[[], Message], pause_s: float = 0.002) -> tuple[float, float]:
@@ -242,7 +298,7 @@ def clients(node: Node) -> Iterator[Row]:
 
 
 def main() -> None:
-    groups = {group.__name__: group for group in (clients, reads, streams, endpoints, commands, writes)}
+    groups = {group.__name__: group for group in (clients, adapters, reads, streams, endpoints, commands, writes, gateways)}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", type=Path)
     parser.add_argument("--groups", nargs="+", choices=groups, default=list(groups))

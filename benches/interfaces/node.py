@@ -39,6 +39,22 @@ def free_address() -> str:
         return f"127.0.0.1:{listener.getsockname()[1]}"
 
 
+def process_seconds(pid: int) -> float:
+    """Returns the CPU time of a process so far."""
+    return time.clock_gettime((~pid << 3) | 2)
+
+
+def thread_seconds(pid: int, name: str) -> float:
+    """Returns the CPU time so far of the threads whose names begin alike. An empty name is the main thread."""
+    tasks = Path(f"/proc/{pid}/task")
+    total_ns = 0
+    for task in tasks.iterdir() if name else [tasks / str(pid)]:
+        with suppress(FileNotFoundError, ProcessLookupError):  # A thread may have ended.
+            if (task / "comm").read_text().startswith(name):
+                total_ns += int((task / "schedstat").read_text().split()[0])
+    return total_ns / 1e9
+
+
 def write_tokenizer(folder: Path) -> None:
     folder.mkdir(parents=True)
     model = {"type": "WordLevel", "vocab": {f"w{token}": token for token in range(VOCABULARY)}, "unk_token": "w0"}
@@ -114,4 +130,4 @@ class Node:
 
     def cpu_seconds(self) -> float:
         """Returns the CPU time of the process so far."""
-        return time.clock_gettime((~self.process.pid << 3) | 2)
+        return process_seconds(self.process.pid)

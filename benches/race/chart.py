@@ -1,6 +1,6 @@
 """Draws the picture of the benchmarks from the table of the races, as SVG.
 
-    chart.py docs/router/benchmarks.md >docs/router/race.svg
+    chart.py benches/race/README.md >docs/images/race.svg
 """
 
 import sys
@@ -25,8 +25,8 @@ def number(cell):
 
 
 def read_tables(page):
-    """The cells of the page's first table, by workload, router and column."""
-    table = next(part for part in page.read_text().split("\n\n") if part.startswith("|"))
+    """The cells of the page's first table of results, by workload, router and column."""
+    table = next(part for part in page.read_text().split("\n\n") if part.startswith("| workload | router |"))
     header, _, *lines = [[cell.strip(" `") for cell in line.split("|")[1:-1]] for line in table.splitlines()]
     tables = {}
     for line in lines:

@@ -28,6 +28,7 @@ from aiohttp import web
 import engine
 import lockstep
 import model
+from contestants import QUICK_CHECKS, SMALL_FLEET
 from processes import end_with_parent
 from scheduler import Scheduler
 from settings import Settings, settings_for
@@ -42,14 +43,18 @@ ENGINE_PORTS = 3
 ATTEMPTS = 5
 WARM_UP_SECONDS = 20
 SECONDS = 80
+LONGER_HEATS = {"slow-chats": (80, 200)}
 ENGINE_RESTART_INTERVAL_SECONDS = 15
 ENGINE_DOWNTIME_SECONDS = 5
 NODE_RESTART_INTERVAL_SECONDS = 30
+OUTAGE_START_SECONDS = 30
+OUTAGE_SECONDS = 20
 
 WITHOUT_NODES = ("sticky-sessions", "round-robin")
+RIVALS = ("smg", "vllm-router-programs")
 WITH_TOKENIZER = ("choose", "route", "proxy")
-CONTESTANTS = (*WITH_TOKENIZER, "choose-no-tokens", "choose-engine-tokens", *WITHOUT_NODES)
-SCENARIOS = ("steady", "small-caches", "engine-restarts", "node-restarts", "other-way")
+CONTESTANTS = (*WITH_TOKENIZER, "choose-no-tokens", "choose-engine-tokens", "choose-wrong-template", *RIVALS, *WITHOUT_NODES)
+SCENARIOS = ("steady", "small-caches", "engine-restarts", "half-dies", "node-restarts", "other-way")
 
 
 class Plan(NamedTuple):
@@ -119,6 +124,7 @@ class Heat:
         self.served: dict[int, dict[str, Any]] = {}  # The engines' records, by the number of the request.
         self.measurements: list[Measurement] = []
         self.predictions: Counter[str] = Counter()
+        self.waits_ms: list[int] = []  # In the queue, for the requests that gateways have held.
 
         ports = itertools.count(free_ports(ENGINES * ENGINE_PORTS + NODES * len(LISTENERS) + plan.processes))
         engine_ports = itertools.islice(ports, 0, ENGINES * ENGINE_PORTS, ENGINE_PORTS)
@@ -135,7 +141,9 @@ class Heat:
                 for one in self.engines:
                     await one.start()
                 self.loop.watch(os.getpid())
-                if self.plan.contestant not in WITHOUT_NODES:
+                if self.plan.contestant in RIVALS:
+                    await self.start_rival()
+                elif self.plan.contestant not in WITHOUT_NODES:
                     await self.start_prefixd()
                 await self.play()
             finally:
@@ -143,23 +151,27 @@ class Heat:
                     self.kill(name)
         good, ttft, end_to_end, cached, prompt = zip(*self.measurements, strict=True)
         figures = {"good": fmean(good), "ttft": fmean(ttft), "end_to_end": fmean(end_to_end), "cached": sum(cached) / sum(prompt)}
+        figures |= {"longest_ttft": max(ttft), "waits": len(self.waits_ms), "longest_wait_ms": max(self.waits_ms, default=0)}
         return figures | {"requests": len(prompt), "lost": prompt.count(0), "predictions": self.predictions}
 
     async def play(self) -> None:
         # This process polls the others, so they must run first.
         os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
-        self.measured_from = self.loop.time() + WARM_UP_SECONDS
+        warm_up, seconds = LONGER_HEATS.get(self.plan.workload, (WARM_UP_SECONDS, SECONDS))
+        self.measured_from = self.loop.time() + warm_up
         async with asyncio.TaskGroup() as group:
             if self.plan.scenario == "engine-restarts":
                 group.create_task(self.restart_engines())
-            if self.plan.scenario == "node-restarts" and self.processes:
+            if self.plan.scenario == "half-dies":
+                group.create_task(self.stop_half_of_the_engines())
+            if self.plan.scenario == "node-restarts" and "node-0" in self.processes:
                 group.create_task(self.restart_nodes())
             workload: Any = WORKLOADS[self.plan.workload]
-            await workload(self.ask, SECONDS, self.plan.seed, 1, self.options.traces)
+            await workload(self.ask, seconds, self.plan.seed, 1, self.options.traces)
         for name, process in self.processes.items():
             if process.poll() is not None:
                 raise RuntimeError(f"{name} has ended: see the logs in {self.logs}")
-        for number, node in enumerate(self.nodes if self.processes else []):
+        for number, node in enumerate(self.nodes if "node-0" in self.processes else []):
             (self.logs / f"node-{number}.metrics").write_text(await self.wait_for(f"http://{node['http']}/metrics"))
 
     def start(self, name: str, command: list[Any]) -> None:
@@ -190,6 +202,8 @@ class Heat:
         flags = ["--peers=" + ",".join(f"n{number}={node['node']}" for number, node in enumerate(self.nodes))]
         if contestant in WITH_TOKENIZER:
             flags.append(f"--tokenizer-models-dir={self.options.out / 'models'}")
+        if contestant == "choose-wrong-template":
+            flags.append(f"--tokenizer-models-dir={self.options.out / 'wrong-models'}")
         if contestant == "choose-engine-tokens":
             flags.append(f"--engine-networks={HOST}/32")
         for number, node in enumerate(self.nodes):
@@ -206,12 +220,29 @@ class Heat:
         await asyncio.sleep(5)  # For the registrations.
         for number, port in enumerate(self.gateway_ports):
             program: list[Any] = [ROOT / "examples/gateway.py", "--server", self.servers, "--model", model.NAME]
+            program += self.options.gateway_flags.split()
             if self.plan.contestant == "route":
                 program = [Path(__file__).with_name("route_gateway.py"), "--node", f"http://{self.nodes[number % NODES]['route']}"]
             self.start(f"gateway-{number}", [sys.executable, *program, "--port", port])
         for port in self.gateway_ports:
             await self.wait_for(f"http://{HOST}:{port}/health")
         await asyncio.sleep(2)
+
+    async def start_rival(self) -> None:
+        """Starts one process of another project's router, at the addresses of the first node."""
+        address = self.nodes[0]["proxy"]
+        flags = f"--policy cache_aware --host {HOST} --prometheus-host {HOST} --log-level error {QUICK_CHECKS}".split()
+        flags += ["--port", address.partition(":")[2], "--prometheus-port", self.nodes[0]["http"].partition(":")[2]]
+        flags += ["--worker-urls", *(one.url for one in self.engines)]
+        if self.plan.contestant == "smg":
+            program = ["smg.launch_router", "--load-monitor-interval", "1"]
+        else:
+            config = json.dumps({"program_scheduling_enable_key": "auto", "token_capacity_per_dp_rank": self.settings.cache_tokens})
+            program = ["vllm_router.launch_router", *SMALL_FLEET.split(), "--enable-program-scheduling"]
+            program += ["--program-scheduling-config-json", config]
+        self.start("router", [sys.executable, "-m", *program, *flags])
+        await self.wait_for(f"http://{address}/readiness")
+        await asyncio.sleep(5)  # For the other engines.
 
     async def restart_engines(self) -> None:
         await asyncio.sleep(WARM_UP_SECONDS)
@@ -220,6 +251,14 @@ class Heat:
             await asyncio.sleep(ENGINE_DOWNTIME_SECONDS)
             await one.start()
             await asyncio.sleep(ENGINE_RESTART_INTERVAL_SECONDS - ENGINE_DOWNTIME_SECONDS)
+
+    async def stop_half_of_the_engines(self) -> None:
+        await asyncio.sleep(OUTAGE_START_SECONDS)
+        for one in self.engines[::2]:
+            await one.stop()
+        await asyncio.sleep(OUTAGE_SECONDS)
+        for one in self.engines[::2]:
+            await one.start()
 
     async def restart_nodes(self) -> None:
         await asyncio.sleep(WARM_UP_SECONDS)
@@ -235,6 +274,8 @@ class Heat:
             return self.engines[(zlib.crc32(str(conversation).encode()) + attempt) % ENGINES].url
         if self.plan.contestant == "round-robin":
             return next(self.in_turn).url
+        if self.plan.contestant in RIVALS:
+            return f"http://{self.nodes[0]['proxy']}"
         if self.plan.contestant == "proxy":
             return f"http://{self.rng.choice(self.nodes)['proxy']}"
         return f"http://{HOST}:{self.rng.choice(self.gateway_ports)}"
@@ -242,9 +283,12 @@ class Heat:
     async def ask(self, number: int, messages: list[dict[str, str]], answer_tokens: int, conversation: int | str) -> str:
         """Sends a request, and again after an error. Its times count from the first attempt."""
         body = msgspec.json.encode({"model": model.NAME, "messages": messages, "max_tokens": answer_tokens, "stream": True})
+        headers = {"content-type": "application/json"}
+        if self.plan.contestant == "vllm-router-programs":
+            headers["x-session-id"] = str(conversation)
         sent = self.loop.time()
         for attempt in range(ATTEMPTS):
-            answer, first_token_at = await self.attempt(self.choose_url(conversation, attempt), body)
+            answer, first_token_at = await self.attempt(self.choose_url(conversation, attempt), body, headers)
             if len(answer.split()) == answer_tokens:
                 break
         if sent < self.measured_from:
@@ -260,12 +304,14 @@ class Heat:
         self.measurements.append(Measurement(starts_in_time and continues_in_time, ttft, end_to_end, line["cached"], line["tokens"]))
         return answer
 
-    async def attempt(self, url: str, body: bytes) -> tuple[str, float]:
+    async def attempt(self, url: str, body: bytes, headers: dict[str, str]) -> tuple[str, float]:
         """Returns the answer, which is incomplete after an error, and the time of its first token."""
         answer, first_token_at = "", 0.0
         try:
-            async with self.http.post(f"{url}/v1/chat/completions", data=body, headers={"content-type": "application/json"}) as response:
+            async with self.http.post(f"{url}/v1/chat/completions", data=body, headers=headers) as response:
                 self.predictions[f"{response.status} exact={response.headers.get('x-exact')}"] += 1
+                if waited_ms := int(response.headers.get("x-waited-ms", 0)):
+                    self.waits_ms.append(waited_ms)
                 async for line in response.content:
                     if line.startswith(b"data: {"):
                         first_token_at = first_token_at or self.loop.time()

@@ -3,5 +3,5 @@
 set -euo pipefail
 venv=target/race-gateways-venv
 [ -x $venv/bin/python ] || python3 -m venv $venv
-$venv/bin/pip install --quiet --disable-pip-version-check aiohttp grpcio msgspec numpy protobuf psutil pyzmq uvloop xxhash
+$venv/bin/pip install --quiet --disable-pip-version-check --requirement "$(dirname "$0")/requirements.txt"
 PYTHONDONTWRITEBYTECODE=1 exec $venv/bin/python "$(dirname "$0")/gateways.py" "$@"

@@ -1,4 +1,4 @@
-"""Compares the index with Valkey and etcd, and prints the tables of docs/index/benchmarks.md. peers.sh runs it.
+"""Compares the index with Valkey and etcd, and prints the tables of README.md. peers.sh runs it.
 
 CPU time, memory and disk writes are those of the server processes, from /proc. The clients aren't counted.
 """

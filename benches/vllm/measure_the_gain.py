@@ -1,4 +1,4 @@
-"""Follows docs/router/measure-the-gain.md with two engines, and checks its figures against those of the load generator AIPerf.
+"""Follows docs/measure-the-gain.md with two engines, and checks its figures against those of the load generator AIPerf.
 
     measure_the_gain.py --aiperf PATH [--prefixd PATH] [--no-events]
 """

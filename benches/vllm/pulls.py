@@ -14,7 +14,7 @@ from apis import CHAT, MESSAGES, RESPONSES
 from offloading import COMPLETIONS, engine_command, parse_options, rng, tier_settings
 
 TOKENS = 6000
-# See docs/router/offload-caches.md.
+# See docs/offload-caches.md.
 DEADLINE_SECONDS = 6
 
 

@@ -35,7 +35,7 @@ fi
 # The pages and the files that they link to are in the same folders as in the repository, so that all links work.
 rm -rf "$book" target/book
 mkdir -p "$book/pages"
-git ls-files --cached --others --exclude-standard -z -- '*.md' LICENSE docs deploy examples proto/proto \
+git ls-files --cached --others --exclude-standard -z -- '*.md' LICENSE docs deploy examples 'clients/*/examples/*' proto/proto \
     | xargs -0 cp --parents --target-directory "$book/pages"
 sed -E 's#\]\(\.\./#](#; t; s#\]\(#](docs/#' docs/SUMMARY.md >"$book/pages/SUMMARY.md"
 cp docs/book.toml docs/book.css "$book"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Writes docs/index/overview.webp: the overview of three nodes, while the example gateway sends chats to four simulated
+# Writes docs/images/overview.webp: the overview of three nodes, while the example gateway sends chats to four simulated
 # engines, which also tokenize them. Uses the release build, or the program in PREFIXD_BINARY. Needs chromium, curl, iproute2,
 # and `pip install ./clients/python aiohttp`.
 set -euo pipefail
@@ -29,4 +29,4 @@ done
 # The rates on the page cover up to a minute.
 sleep 45
 chromium --headless --no-sandbox --user-data-dir="$folder/browser" --hide-scrollbars --virtual-time-budget=1500 \
-    --window-size=1200,1568 --force-device-scale-factor=1.25 --screenshot=docs/index/overview.webp http://127.0.0.1:19002/
+    --window-size=1200,1568 --force-device-scale-factor=1.25 --screenshot=docs/images/overview.webp http://127.0.0.1:19002/

@@ -1,5 +1,5 @@
 # Replaces the server of cachebox-project/inference-cache. Install the chart in the namespace inference-cache-system.
-# docs/index/replace-inference-cache.md has the steps, and lists the access that these values allow.
+# docs/replace-inference-cache.md has the steps, and lists the access that these values allow.
 
 # The controller, the subscribers and the doctor call this Service.
 service:

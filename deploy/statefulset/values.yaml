@@ -27,7 +27,7 @@ fullnameOverride: ""
 #   lab:
 #     urls: [http://gpu1:8000]        # engines anywhere; for their KV events, add a rule to networkPolicy.egress
 # For separate prefill and decode, label the pods with prefixd.io/role or llm-d.ai/role, or write URLs as prefill=URL and
-# decode=URL (docs/router/separate-prefill.md).
+# decode=URL (docs/separate-prefill.md).
 pools: {}
 # Networks of engines that are in no pool and register through a sidecar, as CIDR or TENANT=CIDR (docs/secure-a-cluster.md).
 engineNetworks: []
@@ -40,7 +40,7 @@ gateway:
   namespaces: []
   networks: []
 
-# docs/router/queue-requests.md
+# docs/queue-requests.md
 admission:
   # Longest wait in the queue.
   timeoutSeconds: 540
@@ -48,11 +48,11 @@ admission:
   priorityHeader: ""
   # Requests get status 429 when all engines have this many waiting requests; 0 for no limit.
   maxWaitingRequests: 0
-# Paths that the proxy forwards besides the inference paths, such as /v1/files/** (docs/router/proxy-reference.md).
+# Paths that the proxy forwards besides the inference paths, such as /v1/files/** (docs/proxy-reference.md).
 proxyPaths: []
 # Pass on the fields with which clients can instruct an engine, such as kv_transfer_params (docs/secure-a-cluster.md).
 trustClients: false
-# One line of JSON for each request, on standard output (docs/router/inspect-requests.md).
+# One line of JSON for each request, on standard output (docs/inspect-requests.md).
 accessLog: false
 # Tenant of the pools' engines and of the gateways' requests. Default: the namespace of the release.
 tenant: ""
@@ -109,7 +109,7 @@ service:
   ipFamilyPolicy: ""
   ipFamilies: []
 # Listen on IPv6 as well as IPv4. Clusters and Services with IPv6 need this. The engines' KV cache events then need
-# other settings too (docs/router/connect-engines.md).
+# other settings too (docs/supported-engines.md).
 ipv6: false
 clusterDomain: cluster.local
 # Clients use the nodes of their own zone if there are any, and so don't notice a failure in another one. With "" they
@@ -167,7 +167,7 @@ networkPolicy:
   egress: []
 
 policies:
-  # Source of policies and quotas (docs/index/set-policies.md):
+  # Source of policies and quotas (docs/set-policies.md):
   #   push        `prefixd ctl policy set`, or an external controller
   #   file        `document` below
   #   kubernetes  the CachePolicy and CacheTenant resources of all namespaces
@@ -203,7 +203,7 @@ monitoring:
   countEntriesOnce: false
 
 # Verified backups on a volume of their own. The nightly schedule protects policies, quotas and templates. Entries expire
-# within their TTL, and producers report them again (docs/back-up-and-restore.md).
+# within their TTL, and producers report them again (docs/operate-a-cluster.md).
 backup:
   enabled: false
   schedule: "17 3 * * *"

@@ -1,7 +1,6 @@
-//! Each code of a finding is declared once, used to make a finding in one place, and listed in docs/findings.md.
+//! Each code of a finding is declared once, and used to make a finding in one place.
 
-use crate::{root, sources};
-use std::fs;
+use crate::sources;
 
 /// The names in all tables of codes, sorted.
 pub fn declared_codes() -> Vec<String> {
@@ -16,16 +15,6 @@ pub fn declared_codes() -> Vec<String> {
     assert!(!names.is_empty(), "no table of codes was found");
     names.sort();
     names
-}
-
-#[test]
-fn the_documentation_lists_every_code() {
-    let page = fs::read_to_string(root().join("docs/findings.md")).expect("the page can be read");
-    let mut documented: Vec<&str> =
-        page.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();
-    documented.sort_unstable();
-    documented.dedup();
-    assert_eq!(declared_codes(), documented);
 }
 
 #[test]

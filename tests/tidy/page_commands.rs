@@ -123,24 +123,21 @@ fn run(page: &Page) {
 
 #[test]
 fn the_commands_of_the_first_page_work() {
-    run(&Page::read(Path::new("docs/router/get-started.md")));
+    run(&Page::read(Path::new("docs/get-started.md")));
 }
 
 #[test]
 #[ignore = "needs grpcurl: .ci/install grpcurl"]
 fn the_commands_of_the_api_reference_work() {
-    run(&Page::read(Path::new("docs/index/contract.md")));
+    run(&Page::read(Path::new("examples/grpcurl.md")));
 }
 
 #[test]
 fn the_commands_for_a_local_index_and_its_sidecar_work() {
-    let mut page = Page::read(Path::new("docs/index/run-the-index.md"));
-    let end = page.blocks.iter().position(|block| block.text.contains("openssl")).expect("the next section exists");
-    page.blocks.truncate(end);
-    let sidecar = Page::read(Path::new("docs/index/run-a-sidecar.md")).blocks;
-    let start = sidecar.iter().position(|block| block.text.contains("simulated-engine")).expect("the section exists");
-    // The section starts the engine, lists it, and shows the list.
-    page.blocks.extend(sidecar.into_iter().skip(start).take(3));
+    let mut page = Page::read(Path::new("docs/connect-engines.md"));
+    let start = page.blocks.iter().position(|block| block.text.starts_with("prefixd dev")).expect("the section exists");
+    // The section starts the nodes and the engine, lists the engine, and shows the list.
+    page.blocks = page.blocks.into_iter().skip(start).take(4).collect();
     run(&page);
 }
 
@@ -160,7 +157,7 @@ fn the_examples_of_the_readme_work_and_stop_what_they_start() {
 
 #[test]
 fn the_internal_port_accepts_the_policy_document_of_the_guide() {
-    let guide = Page::read(Path::new("docs/index/set-policies.md")).blocks;
+    let guide = Page::read(Path::new("docs/set-policies.md")).blocks;
     let document = guide.iter().find(|block| block.language == "json").expect("a document");
     let push = guide.iter().find(|block| block.text.starts_with("curl")).expect("a curl command");
     let save = format!("echo '{}' > policy.json", document.text.replace('\n', " "));

@@ -127,7 +127,7 @@ fn the_book_has_all_pages_of_docs() {
 #[test]
 fn the_contract_has_the_test_vectors_of_the_clients() {
     let read = |path: &str| std::fs::read_to_string(root().join(path)).expect("a file");
-    let contract = read("docs/index/contract.md");
+    let contract = read("docs/grpc-api.md");
     // Only nodes hash images, so that vector is in a test of the index.
     let vectors = read("clients/fingerprint_vectors.json") + &read("index/src/tests/vectors.rs");
     let is_hash = |word: &&str| word.len() == 16 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -138,22 +138,26 @@ fn the_contract_has_the_test_vectors_of_the_clients() {
 }
 
 #[test]
-fn the_api_reference_has_a_section_for_every_call() {
-    let reference = Page::read(Path::new("docs/index/contract.md"));
-    for file in ["inferencecache/v1alpha1/inferencecache.proto", "prefixd/engine/v1/engine.proto"] {
+fn the_api_reference_has_a_row_for_every_call() {
+    let reference = std::fs::read_to_string(root().join("docs/grpc-api.md")).expect("a file");
+    for file in [
+        "inferencecache/v1alpha1/inferencecache.proto",
+        "prefixd/engine/v1/engine.proto",
+        "prefixd/gateway/v1/gateway.proto",
+    ] {
         let text = std::fs::read_to_string(root().join("proto/proto").join(file)).expect("a file");
         let signatures = text.lines().filter_map(|line| line.trim_start().strip_prefix("rpc "));
         let calls: Vec<_> = signatures.filter_map(|signature| signature.split('(').next()).collect();
         assert!(!calls.is_empty(), "{file} has no calls");
         for call in calls {
-            assert!(reference.has_anchor(&call.to_lowercase()), "docs/index/contract.md has no section for {call}");
+            assert!(reference.contains(&format!("\n| `{call}` |")), "docs/grpc-api.md has no row for {call}");
         }
     }
 }
 
 #[test]
 fn the_api_reference_has_a_row_for_every_header() {
-    let reference = std::fs::read_to_string(root().join("docs/index/contract.md")).expect("a file");
+    let reference = std::fs::read_to_string(root().join("docs/grpc-api.md")).expect("a file");
     let mut sources = vec![root().join("proto/api/src/lib.rs")];
     for entry in std::fs::read_dir(root().join("server/src/grpc")).expect("a folder can be read") {
         sources.push(entry.expect("a folder can be read").path());
@@ -163,7 +167,7 @@ fn the_api_reference_has_a_row_for_every_header() {
         let text = std::fs::read_to_string(source).expect("a file");
         for header in text.split('"').filter(|literal| literal.starts_with("x-prefixd-")) {
             seen += 1;
-            assert!(reference.contains(&format!("\n| `{header}")), "docs/index/contract.md has no row for {header}");
+            assert!(reference.contains(&format!("\n| `{header}")), "docs/grpc-api.md has no row for {header}");
         }
     }
     assert!(seen > 5, "only {seen} headers");

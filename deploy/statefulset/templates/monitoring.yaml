@@ -34,9 +34,7 @@ spec:
   {{- $alerts := .Files.Get "alerts.yaml" | replace "job=\"prefixd-" (printf "job=\"%s-" (include "prefixd.name" $)) | replace "absent(prefixd_ready)" $absent | fromYaml }}
   groups:
     {{- range $alerts.groups }}
-    {{- if or (ne .name "prefixd-routing") (include "prefixd.hasRouter" $) }}
     - {{ toYaml . | indent 6 | trim }}
-    {{- end }}
     {{- end }}
     {{- if .Values.monitoring.countEntriesOnce }}
     - name: prefixd-entries

@@ -201,7 +201,7 @@ fn problems(expression: &str, documented: &BTreeMap<String, BTreeSet<String>>) -
 #[test]
 fn alerts_use_documented_metrics_and_link_to_the_runbook() {
     let (rules, documented, external) = (rules(), documented_series(), external_series());
-    let runbook = Page::read(Path::new("deploy/statefulset/README.md"));
+    let runbook = Page::read(Path::new("docs/troubleshoot.md"));
     let mut wrong = Vec::new();
     for rule in &rules {
         let name = rule["alert"].as_str().expect("a name");
@@ -223,7 +223,7 @@ fn alerts_use_documented_metrics_and_link_to_the_runbook() {
                 report(format!("its description doesn't name {exporter}, which exports {name}"));
             }
         }
-        let place = word("annotations/runbook").strip_prefix("deploy/statefulset/README.md#");
+        let place = word("annotations/runbook").strip_prefix("docs/troubleshoot.md#");
         if !place.is_some_and(|anchor| runbook.has_anchor(anchor)) {
             report(format!("{:?} is not a section of the runbook", word("annotations/runbook")));
         }

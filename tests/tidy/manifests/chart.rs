@@ -102,7 +102,7 @@ fn all_optional_parts_are_valid() {
 
 #[test]
 #[ignore = "needs helm: .ci/install helm"]
-fn the_index_alone_has_nothing_of_the_router() {
+fn default_nodes_have_no_proxy_and_no_picker() {
     let objects = documents(&template("prefixd", &json!({"monitoring": {"enabled": true}})));
     let services: BTreeSet<_> = of_kind(&objects, "Service").into_iter().map(kind_and_name).collect();
     let expected = ["Service prefixd", "Service prefixd-admin", "Service prefixd-grpc", "Service prefixd-nodes"];
@@ -117,7 +117,8 @@ fn the_index_alone_has_nothing_of_the_router() {
     assert_eq!(resources["requests"]["memory"], resources["limits"]["memory"]);
     assert!(of_kind(&objects, "Role").is_empty());
     let alerts = of_kind(&objects, "PrometheusRule")[0].to_string();
-    assert!(alerts.contains("PrefixdIndexFull") && !alerts.contains("prefixd_route_"), "{alerts}");
+    // They route the requests of Choose.
+    assert!(alerts.contains("PrefixdIndexFull") && alerts.contains("prefixd_route_"), "{alerts}");
 }
 
 #[test]

@@ -54,13 +54,10 @@ fn case(code: &str, severity: &str, on_kubernetes: bool) -> Value {
 #[ignore = "needs promtool (Debian package prometheus)"]
 fn each_finding_that_needs_an_operator_fires_an_alert() {
     let page = text("docs/findings.md");
-    let (of_index, of_router) = page.split_once("\n## Router").expect("the router's section");
-    for (section, has_router) in [(of_index, false), (of_router, true)] {
-        let mut rules = documents(&text("deploy/statefulset/alerts.yaml")).remove(0);
-        rules["groups"]
-            .as_array_mut()
-            .expect("groups")
-            .retain(|group| has_router || group["name"] != "prefixd-routing");
+    let (_, tables) = page.split_once("\n## Index service").expect("the section of the index service");
+    let (of_index, of_router) = tables.split_once("\n## Router").expect("the router's section");
+    for section in [of_index, of_router] {
+        let rules = documents(&text("deploy/statefulset/alerts.yaml")).remove(0);
         let mut cases = Vec::new();
         for row in section.lines().filter_map(|line| line.strip_prefix("| `")) {
             let (code, cells) = row.split_once("` | ").expect("a code");

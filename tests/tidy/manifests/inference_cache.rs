@@ -101,5 +101,5 @@ fn the_pods_have_the_annotations_and_the_memory_that_the_guide_names() {
 
     let memory = at(pod, "spec/containers/0/resources/limits/memory").as_str().expect("a memory limit");
     let claim = format!("each with a limit of {}", memory.replace("Gi", " GiB"));
-    assert!(text("docs/index/replace-inference-cache.md").contains(&claim), "the guide doesn't say {claim:?}");
+    assert!(text("docs/replace-inference-cache.md").contains(&claim), "the guide doesn't say {claim:?}");
 }

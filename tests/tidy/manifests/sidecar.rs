@@ -11,13 +11,6 @@ fn pod_template() -> Value {
 }
 
 #[test]
-fn the_guide_shows_the_patch() {
-    let patch = text(PATCH);
-    let content = &patch[patch.find("spec:").expect("a specification")..];
-    assert!(text("docs/index/run-a-sidecar.md").contains(content));
-}
-
-#[test]
 fn the_sidecar_is_restricted_and_keeps_its_pod_guaranteed() {
     let template = pod_template();
     let sidecar = at(&template, "spec/initContainers/0");

@@ -94,6 +94,11 @@ check-go:
 check-python:
     clients/python/check.sh
 
+# Check the plugin in LiteLLM and the SDKs, with real vLLM
+[group('check')]
+check-litellm *ARGS:
+    clients/python/check-real.sh {{ ARGS }}
+
 # Build the container image around a binary, and run it
 [group('check')]
 check-image *ARGS:
@@ -124,7 +129,12 @@ install +TOOLS:
 install-engine *ARGS:
     tests/engines/install.sh {{ ARGS }}
 
-# Install Envoy and LiteLLM
+# Install the Python client into target/clients/NAME
+[group('install')]
+install-python VERSION NAME:
+    PYTHON_VERSION={{ VERSION }} clients/python/install.sh {{ NAME }} '.[test]'
+
+# Install Envoy
 [group('install')]
 install-gateways:
     tests/engines/install-envoy.sh
@@ -149,10 +159,10 @@ generate-python:
 generate-manifests:
     PREFIXD_WRITE_MANIFESTS=1 cargo test --test tidy manifests
 
-# Write docs/configuration.md
+# Write docs/configuration.md, and the tables of metrics and findings
 [group('generate')]
 generate-references:
-    PREFIXD_WRITE_DOCS=1 cargo test --test tidy references
+    PREFIXD_WRITE_DOCS=1 cargo test --workspace --test tidy references
 
 # Build the book
 [group('generate')]

@@ -22,6 +22,9 @@ jobs:
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: Swatinem/rust-cache@v2
         with: { shared-key: ci, cache-on-failure: true }
+      # For the tests of the Python client. The version of the next step becomes the default.
+      - uses: actions/setup-python@v6
+        with: { python-version: "3.13\n3.15" }
       - uses: actions/setup-python@v6
         with: { python-version-file: .python-version }
       - uses: actions/setup-go@v6

@@ -34,6 +34,7 @@ jobs:
           - renderer
           - vllm
           - gateway
+          - litellm
           - offloading
           - sglang
           - llamacpp
@@ -53,6 +54,9 @@ jobs:
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: Swatinem/rust-cache@v2
         with: { shared-key: ci, save-if: false }
+      # For the tests of the Python client. The version of the next step becomes the default.
+      - uses: actions/setup-python@v6
+        with: { python-version: "3.13\n3.15" }
       - uses: actions/setup-python@v6
         with: { python-version-file: .python-version }
       - uses: actions/setup-go@v6

@@ -150,7 +150,7 @@ class AsyncClient:
             traceparent=_valid_text(traceparent),
         )
         _token_ids.add_to_choice(call, token_ids)
-        request = AsyncChosenRequest(self._cluster, self._choices, self._progress, call, body, exclude)
+        request = AsyncChosenRequest(self._cluster, self._choices, self._progress, call, body, excluded=exclude)
         if engines is None or call.allowed_engines:
             await request._choose(self._config.max_wait if max_wait is None else max_wait, on_wait)
         else:

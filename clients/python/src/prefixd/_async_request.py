@@ -43,7 +43,14 @@ class AsyncChosenRequest:
     """
 
     def __init__(
-        self, cluster: AsyncCluster, choices: Choices, progress: AsyncProgress, call: pb.ChooseRequest, body: bytes, excluded: Iterable[str]
+        self,
+        cluster: AsyncCluster,
+        choices: Choices,
+        progress: AsyncProgress,
+        call: pb.ChooseRequest,
+        body: bytes,
+        *,
+        excluded: Iterable[str],
     ) -> None:
         self.engine: str | None = None
         """Replica id of the engine; None if no engine is known, or if all are excluded or ruled out by the nodes."""

@@ -148,7 +148,7 @@ class Client:
             traceparent=_valid_text(traceparent),
         )
         _token_ids.add_to_choice(call, token_ids)
-        request = ChosenRequest(self._cluster, self._choices, self._progress, call, body, exclude)
+        request = ChosenRequest(self._cluster, self._choices, self._progress, call, body, excluded=exclude)
         if engines is None or call.allowed_engines:
             request._choose(self._config.max_wait if max_wait is None else max_wait, on_wait)
         else:

@@ -341,8 +341,19 @@ impl Restore {
                     self.progress.send_modify(|progress| progress.processed_entries += page.hashes.len() as u64);
                     propose(RestoreAction::Entries(page))?;
                 }
-                // The other records are in the summary, or belong to the state that the running cluster keeps.
-                _ => {}
+                // All entries have expired.
+                SnapshotRecord::Entries(_) => {}
+                // These were proposed from the summary.
+                SnapshotRecord::Policies(_)
+                | SnapshotRecord::Quotas(_)
+                | SnapshotRecord::Engines(_)
+                | SnapshotRecord::Templates(_)
+                | SnapshotRecord::EngineOverrides(_) => {}
+                // The running cluster keeps its own.
+                SnapshotRecord::Header(_)
+                | SnapshotRecord::Sessions(_)
+                | SnapshotRecord::EntryWeights(_)
+                | SnapshotRecord::Restore(_) => {}
             }
         }
         propose(RestoreAction::End)

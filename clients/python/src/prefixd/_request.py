@@ -42,7 +42,14 @@ class ChosenRequest:
     """
 
     def __init__(
-        self, cluster: Cluster, choices: Choices, progress: Progress, call: pb.ChooseRequest, body: bytes, *, excluded: Iterable[str]
+        self,
+        cluster: Cluster,
+        choices: Choices,
+        progress: Progress,
+        call: pb.ChooseRequest,
+        body: bytes,
+        *,
+        excluded: Iterable[str],
     ) -> None:
         self.engine: str | None = None
         """Replica id of the engine; None if no engine is known, or if all are excluded or ruled out by the nodes."""

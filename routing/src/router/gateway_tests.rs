@@ -251,16 +251,17 @@ impl Site {
         self.apply_delta(Delta::Update(delta.update));
     }
 
-    /// Has another node hear what this node publishes.
-    fn publish_to(&self, peer: &Self) {
+    /// Has another node hear what this node publishes, until the task is aborted.
+    fn publish_to(&self, peer: &Self) -> tokio::task::AbortHandle {
         let (mut subscription, requests) = peer.router.live().subscribe(1, 2);
         let mut frames = self.router.live().serve(futures::stream::pending().boxed());
-        tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             let _requests = requests;
             while let Some(frame) = frames.next().await {
                 subscription.receive(frame).unwrap();
             }
         });
+        task.abort_handle()
     }
 
     fn body(&self, json: &Value) -> RequestBody {

@@ -1,6 +1,8 @@
 //! Engines that have shut down, and addresses that other engines take over.
 
 use super::*;
+use crate::admin::{Caller, EngineAdmin};
+use prefixd_routing_protocols::subscribe::CheckReplacement;
 
 const ADDRESS: &str = "http://b.invalid:8000";
 
@@ -162,4 +164,30 @@ async fn errors_leave_half_of_the_engines_without_sidecars_unless_they_give_no_r
         }
         assert_eq!(site.chosen().await.split(' ').count(), expected, "{status}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_engine_that_is_gone_is_listed_as_shut_down_and_replaces_none_that_is_drained() {
+    let mut site = Site::with_engines(&["a", "b"]);
+    let admin = EngineAdmin::new(
+        Arc::clone(&site.router),
+        Box::new(|_| Box::pin(async { Ok(()) })),
+        Box::new(|_| Box::pin(async { None })),
+    );
+    let conditions = async || {
+        let engines = admin.run(None, "list", b"", Caller::Operator).await.unwrap().engines;
+        Vec::from_iter(engines.into_iter().filter_map(|engine| engine.condition))
+    };
+    let refusal = async || {
+        let (tenant, engine, configured_engines) = ("t".into(), "a".into(), vec!["of the peer".into()]);
+        admin.refusal_for_peer(CheckReplacement { tenant, engine, configured_engines, ..Default::default() }).await
+    };
+    assert_eq!(conditions().await, ["healthy", "healthy"]);
+    assert_eq!(refusal().await, None);
+
+    site.leave("b");
+    sleep(40 * SECOND).await;
+    assert_eq!(conditions().await, ["healthy", "shut_down"]);
+    let refusal = refusal().await.unwrap();
+    assert!(refusal.reason.contains("last healthy") && !refusal.is_temporary, "{refusal:?}");
 }

@@ -180,3 +180,16 @@ async fn requests_without_a_model_reach_all_models_and_leave_them_their_locks() 
     let tenant = site.router.pools.tenant("t").unwrap();
     assert_eq!(tenant.ledgers.each().filter(|ledger| ledger.usage().requests > 0).count(), 2);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_fallback_for_a_request_without_a_model_has_engines_only_if_all_serve_one_model() {
+    for engines in [2, ENGINES] {
+        let mut site = Site::with_engines(&borrowed(&names(0..engines)));
+        let listed = |site: &Site, model| site.router.engines_of_model("t", None, model).replicas.len();
+        sleep(SECOND).await;
+        assert_eq!((listed(&site, ""), listed(&site, "unknown")), (engines, 0));
+        site.register_model("other", "x");
+        sleep(2 * SECOND).await;
+        assert_eq!((listed(&site, ""), listed(&site, "m")), (0, engines));
+    }
+}

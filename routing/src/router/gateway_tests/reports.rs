@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::api::choose::ChooseApi;
+use crate::journal::RequestRecord;
 use prefixd_proto::gateway::progress::Event;
 use prefixd_proto::gateway::{self, ChooseRequest, ReportProgressRequest};
 
@@ -36,6 +37,11 @@ impl Node {
 
     fn open_tokens(&self) -> usize {
         self.site.router.work().values().map(|work| work.tracked_tokens).sum::<f64>() as usize
+    }
+
+    fn records(&self) -> Vec<Arc<RequestRecord>> {
+        self.site.router.journal().flush();
+        self.site.router.journal().latest(10)
     }
 }
 
@@ -94,4 +100,57 @@ async fn another_node_passes_the_reports_on_to_the_holder() {
     }
     sleep(SECOND).await;
     assert_eq!([holder.open_tokens(), other.open_tokens()], [0; 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_neither_ends_nor_records_a_request_that_another_node_has_taken() {
+    for gets_a_report in [false, true] {
+        let [first, second] = [(); 2].map(|()| Node::new());
+        let link = first.site.publish_to(&second.site);
+        second.site.publish_to(&first.site);
+        sleep(SECOND).await;
+        let length = first.choose(1).await;
+        sleep(SECOND + SECOND / 4).await;
+        link.abort();
+        sleep(SECOND / 4).await;
+        second.report(1, Event::Running);
+        sleep(SECOND / 4).await;
+        if gets_a_report {
+            first.report(1, Event::Failed);
+        }
+        for _ in 0..3 {
+            sleep(15 * SECOND).await;
+            assert_eq!((first.open_tokens(), first.records().len()), (length, 0), "with a report: {gets_a_report}");
+            second.report(1, Event::Running);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_other_nodes_learn_at_once_only_of_a_choice_whose_response_may_be_stored() {
+    for (field, is_urgent) in [("prompt", false), ("input", true)] {
+        let [holder, other] = [(); 2].map(|()| Node::new());
+        holder.site.publish_to(&other.site);
+        sleep(SECOND).await;
+        // The first call begins to defer updates.
+        holder.choose(1).await;
+        holder.report(1, Event::Completed);
+        sleep(SECOND).await;
+        let body = json!({"model": "m", field: "one two three ".repeat(100)}).to_string().into();
+        let request = ChooseRequest { tenant_id: "t".into(), request_id: 2, body, ..Default::default() };
+        holder.api.choose(request, false, Instant::now() + SECOND).await.response.engine.unwrap();
+        sleep(SECOND / 1_000).await;
+        assert_eq!(other.open_tokens() > 0, is_urgent, "{field}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repeated_report_does_not_change_the_time_of_the_first_token() {
+    let node = Node::new();
+    node.choose(1).await;
+    for event in [Event::FirstToken, Event::FirstToken, Event::Completed] {
+        sleep(2 * SECOND).await;
+        node.report(1, event);
+    }
+    assert_eq!(node.records()[0].first_token_us.map(|us| us / 1_000_000), Some(2));
 }

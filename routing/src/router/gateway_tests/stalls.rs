@@ -151,6 +151,7 @@ async fn the_retry_of_an_unanswered_request_goes_to_another_engine() {
         ("still open", "a"),
         ("in the answer", "a"),
         ("given up", "a"),
+        ("given up early", "b"),
         ("never sent", "b"),
         ("answered since", "b"),
         ("much later", "b"),
@@ -162,10 +163,10 @@ async fn the_retry_of_an_unanswered_request_goes_to_another_engine() {
         if case == "in the answer" {
             ticket.first_token();
         }
-        sleep(5 * SECOND).await;
+        sleep(if case == "given up early" { SECOND } else { 5 * SECOND }).await;
         match case {
             "never sent" => ticket.cancel(),
-            "given up" | "much later" => ticket.abandon(),
+            "given up" | "given up early" | "much later" => ticket.abandon(),
             _ => ticket.renew(),
         }
         if case == "answered since" {

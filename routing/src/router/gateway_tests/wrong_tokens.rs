@@ -1,6 +1,8 @@
 //! Conversations for which the engine has other tokens than the node's tokenizer.
 
 use super::*;
+use crate::api::choose::ChooseApi;
+use prefixd_proto::gateway::ChooseRequest;
 use prefixd_test_support::model::{BEGIN, END, write_model};
 
 const WORDS: u32 = 400;
@@ -231,4 +233,37 @@ async fn the_prediction_for_an_engine_without_resume_points_is_never_exact() {
         sleep(2 * SECOND).await;
         assert_eq!(site.route(&completion(1)).await.is_exact(), !ignores_resume_points);
     }
+}
+
+#[tokio::test]
+async fn the_length_of_a_chat_that_its_engine_prepares_by_other_rules_is_an_estimate() {
+    let question = Chat::new(3);
+    let begun_answer = Chat(vec![vec![0; 64], vec![3; 64], vec![1; 20]]);
+    for (engine, chat, is_exact) in
+        [("vllm", &begun_answer, true), ("sglang", &question, true), ("sglang", &begun_answer, false)]
+    {
+        let mut site = Site::with_tokenizer();
+        for name in ["a", "b"] {
+            let mut registration = site.index.view().engine(&replica_id("t", name)).unwrap().engine.registration;
+            registration.info.engine = engine.into();
+            registration.number = site.index.applied_index() + 1;
+            site.apply(Command::RegisterEngine(Box::new(registration)));
+        }
+        assert_eq!(site.dry_run(chat).await.has_exact_length, is_exact, "{engine}, {} messages", chat.0.len());
+    }
+}
+
+#[tokio::test]
+async fn only_confirmed_tokens_count_as_a_lookup_of_their_blocks() {
+    let mut site = Site::with_tokenizer();
+    let api = ChooseApi::new(Arc::clone(&site.router));
+    let blocks = async || {
+        let request =
+            ChooseRequest { tenant_id: "t".into(), body: Chat::new(4).body().to_string().into(), ..Default::default() };
+        api.choose(request, true, Instant::now() + 60 * SECOND).await.outcome.unwrap().lookup.unwrap().hashes.len()
+    };
+    assert_eq!(blocks().await, 0);
+    site.answer(&Chat::new(3), &Chat::new(3).tokens(), true).await;
+    pass(2).await;
+    assert_eq!(blocks().await, Chat::new(4).tokens().len() / BLOCK_TOKENS as usize);
 }

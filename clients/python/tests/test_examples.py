@@ -103,7 +103,8 @@ async def fleet(own_node: Callable[[], Node], start: Start, lookup_timeout: floa
         gateway, *addresses = [stack.enter_context(reserve_address()) for _ in range(4)]
         processes = {}
         for address in addresses:
-            flags = [f"--addr={address}", f"--server={node.grpc}", "--prefill-rate=100000"]
+            # At the default decode rate, relaying 54 streams takes a whole core.
+            flags = [f"--addr={address}", f"--server={node.grpc}", "--prefill-rate=100000", "--decode-rate=40"]
             processes[f"http://{address}"] = start(BINARY, "simulated-engine", *flags)
         flags = [f"--server={node.grpc}", f"--model={MODEL}", f"--lookup-timeout={lookup_timeout}", "--port", gateway.split(":")[1]]
         start(sys.executable, ROOT / "examples/gateway.py", *flags)

@@ -109,6 +109,7 @@ impl Live {
             replica: Arc::clone(&request.answering),
             is_repeat: true,
             is_own_choice: false,
+            is_leased: false,
         }
     }
 

@@ -70,6 +70,8 @@ pub(crate) struct Assigned {
     pub(crate) is_repeat: bool,
     /// True if this node has chosen as the model's owner.
     pub(crate) is_own_choice: bool,
+    /// True if its ticket repeats [`Progress::Leased`].
+    pub(crate) is_leased: bool,
 }
 
 impl Assigned {
@@ -238,6 +240,7 @@ impl Live {
             replica,
             is_repeat: repeats.is_some(),
             is_own_choice: matches!(chooser, Chooser::Own),
+            is_leased: false,
         };
         Some(Chosen { choice, estimates, assigned })
     }

@@ -293,11 +293,13 @@ pub(super) fn read_gateway_request(request: wire::GatewayRequest) -> Option<Gate
 }
 
 pub(super) fn open_request(open: &OpenRequest) -> wire::OpenRequest {
-    wire::OpenRequest { assignment: Some(assignment(&open.assignment)), age_us: open.age_us, tracked: open.is_tracked }
+    let OpenRequest { age_us, is_tracked, is_leased, .. } = *open;
+    wire::OpenRequest { assignment: Some(assignment(&open.assignment)), age_us, tracked: is_tracked, leased: is_leased }
 }
 
 pub(super) fn read_open_request(open: wire::OpenRequest) -> Option<OpenRequest> {
-    Some(OpenRequest { assignment: read_assignment(open.assignment?)?, age_us: open.age_us, is_tracked: open.tracked })
+    let wire::OpenRequest { assignment, age_us, tracked, leased } = open;
+    Some(OpenRequest { assignment: read_assignment(assignment?)?, age_us, is_tracked: tracked, is_leased: leased })
 }
 
 pub(super) fn progress(request: RequestId, progress: &Progress) -> wire::Progress {
@@ -308,6 +310,10 @@ pub(super) fn progress(request: RequestId, progress: &Progress) -> wire::Progres
             Kind::Tokenized
         }
         Progress::Tracked => Kind::Tracked,
+        Progress::Leased => {
+            message.leased = true;
+            Kind::Tracked
+        }
         Progress::Untracked => Kind::Untracked,
         Progress::FirstToken => Kind::FirstToken,
         Progress::Rejected => Kind::Rejected,
@@ -322,6 +328,7 @@ pub(super) fn read_progress(message: wire::Progress) -> Option<(RequestId, Progr
     let progress = match message.kind() {
         Kind::Unspecified => return None,
         Kind::Tokenized => Progress::Tokenized(read_prefixes(message.prefixes?)),
+        Kind::Tracked if message.leased => Progress::Leased,
         Kind::Tracked => Progress::Tracked,
         Kind::Untracked => Progress::Untracked,
         Kind::FirstToken => Progress::FirstToken,
@@ -421,7 +428,7 @@ mod tests {
                 capacity_tokens: 6,
                 order: Order::Held,
             };
-            let open = OpenRequest { assignment, age_us: 9, is_tracked: true };
+            let open = OpenRequest { assignment, age_us: 9, is_tracked: true, is_leased: true };
             assert_eq!(read_open_request(open_request(&open)), Some(open));
         }
         for role in [Role::Both, Role::Prefill, Role::Decode] {

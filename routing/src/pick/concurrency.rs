@@ -34,7 +34,7 @@ impl Concurrency {
     pub(super) fn update(&mut self, now_us: u64, id: RequestId, progress: &Progress) {
         match progress {
             Progress::Tokenized(_) => {}
-            Progress::Tracked => {
+            Progress::Tracked | Progress::Leased => {
                 let position = self.open.len() + 1;
                 self.open.entry(id).or_insert(Open { sent_us: now_us, position, has_first_token: false });
             }

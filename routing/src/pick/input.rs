@@ -344,6 +344,8 @@ pub enum Progress {
     Tokenized(Arc<[HashedPrefix]>),
     /// The origin tracks the response, and will publish its end.
     Tracked,
+    /// Like `Tracked`, but the request becomes untracked unless this is repeated in time.
+    Leased,
     /// The origin can no longer observe the request, which may still be running.
     Untracked,
     /// The first token of a stream has arrived.

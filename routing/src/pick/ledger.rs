@@ -45,6 +45,8 @@ const CONFIRM_US: u64 = 1_000_000;
 const KNOWN_US: u64 = 10_000_000;
 /// Maximum time for which a request is tracked as running.
 const TRACK_US: u64 = 1_800_000_000;
+/// Time for which a request is tracked after [`Progress::Leased`].
+const LEASE_US: u64 = 15_000_000;
 /// A replica that is in none of this node's pools is forgotten after this time without a request.
 const UNUSED_US: u64 = 60_000_000;
 /// Interval of the *sweep*, which removes expired state and updates the statistics of the pools.
@@ -81,8 +83,8 @@ impl State {
         match (self, progress) {
             (Self::Ended, _) => None,
             // The origin may have used another replica, so the unconfirmed choice is left to expire.
-            (Self::Proposed, Progress::Tracked | Progress::Untracked) => None,
-            (_, Progress::Tracked) => Some(Self::Tracked),
+            (Self::Proposed, Progress::Tracked | Progress::Leased | Progress::Untracked) => None,
+            (_, Progress::Tracked | Progress::Leased) => Some(Self::Tracked),
             (_, Progress::Untracked) => Some(Self::Sent),
             (_, Progress::Rejected | Progress::Failed | Progress::Ended) => Some(Self::Ended),
             (_, Progress::Tokenized(_) | Progress::FirstToken) => Some(self),
@@ -116,6 +118,8 @@ struct Entry {
     key: Option<u64>,
     sent_us: u64,
     expires_us: u64,
+    /// See [`Progress::Leased`].
+    is_leased: bool,
 }
 
 impl Entry {
@@ -327,6 +331,11 @@ impl Ledger {
                 holder.capacity.withdraw(entry.footprint);
             }
         }
+        if matches!(progress, Progress::Leased) {
+            (entry.is_leased, entry.expires_us) = (true, now_us + LEASE_US);
+        } else if next != entry.state {
+            entry.expires_us = now_us + next.lifetime_us();
+        }
         if next == entry.state {
             return;
         }
@@ -340,7 +349,6 @@ impl Ledger {
         };
         self.pools.entry(entry.pool).or_default().keys.add_answers(entry.key, added_answers);
         entry.state = next;
-        entry.expires_us = now_us + next.lifetime_us();
     }
 
     /// Whether a request has ended; `None` if it is unknown. An ended request stays known for some seconds.
@@ -411,7 +419,11 @@ impl Ledger {
         for (id, state) in expired {
             match state {
                 State::Proposed => self.update(now_us, id, &Progress::Rejected),
-                State::Tracked => self.update(now_us, id, &Progress::Untracked),
+                // It stays known, so that a late renewal of its lease tracks it again.
+                State::Tracked => {
+                    self.update(now_us, id, &Progress::Untracked);
+                    continue;
+                }
                 State::Sent | State::Ended => {}
             }
             if let Some(entry) = self.requests.remove(&id)
@@ -527,6 +539,7 @@ impl Ledger {
             key: request.claim.key(),
             sent_us,
             expires_us: now_us + state.lifetime_us(),
+            is_leased: false,
         })
     }
 

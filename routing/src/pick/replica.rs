@@ -305,7 +305,7 @@ impl ReplicaWork {
             Progress::Rejected => self.take_back(now_us, id, 0),
             Progress::Failed => self.take_back(now_us, id, MAX_FAILED_TOKENS),
             Progress::Ended => _ = self.withdraw(now_us, id),
-            Progress::Tracked | Progress::Untracked => {}
+            Progress::Tracked | Progress::Leased | Progress::Untracked => {}
         }
     }
 

@@ -6,6 +6,7 @@ use crate::engines::gateway_requests::GatewayRequest;
 use crate::engines::responses::is_id;
 use crate::engines::tenant::Tenant;
 use crate::live::Holder;
+use crate::pick::Progress;
 use crate::recent::FixedRecent;
 use crate::request::prompt::Api;
 use crate::router::Router;
@@ -30,6 +31,9 @@ const SHARDS: usize = 16;
 /// Maximum number of requests whose cancellation is remembered.
 const MAX_CANCELLED: usize = 16_384;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which the holder renews the lease of a request. Without leases, a node that misses the end of a request
+/// would keep counting its load.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(4);
 /// A longer time between two sweeps means that the process didn't run.
 const FROZEN_AFTER: Duration = Duration::from_secs(4);
 
@@ -55,6 +59,7 @@ struct Tickets {
 struct Entry {
     delivery: Box<Delivery>,
     reported_at: Instant,
+    renewed_at: Instant,
     /// Time without a report after which the request has ended.
     idle_limit: Duration,
 }
@@ -84,6 +89,10 @@ impl Tickets {
             } else if entry.reported_at.elapsed() >= entry.idle_limit {
                 entry.delivery.expire();
             } else {
+                if entry.renewed_at.elapsed() >= RENEWAL_INTERVAL {
+                    entry.renewed_at = Instant::now();
+                    entry.delivery.assigned().update(&Progress::Leased);
+                }
                 return true;
             }
             by_tenant.remove(tenant, 1);
@@ -120,6 +129,7 @@ impl Router {
             recorder.discard();
             return true;
         }
+        route.assigned.is_leased = true;
         let mut delivery =
             Box::new(Delivery::new(self.ticket(route, authorization, Observer::Gateway), recorder, route));
         if self.is_cancelled(&key) {
@@ -132,7 +142,8 @@ impl Router {
         }
         let has_room = tickets.by_tenant.add_within_share(&key.0, 1, MAX_TICKETS / SHARDS);
         if has_room {
-            tickets.by_key.insert(key, Entry { delivery, reported_at: Instant::now(), idle_limit });
+            let now = Instant::now();
+            tickets.by_key.insert(key, Entry { delivery, reported_at: now, renewed_at: now, idle_limit });
         } else {
             delivery.expire();
         }

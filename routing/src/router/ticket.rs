@@ -108,7 +108,7 @@ impl Router {
             observer == Observer::Gateway && self.pools.config().separates_tenants && engine.is_listed();
         let needs_slot = summary.is_inference && route.replica.slots > 0;
         let queue_number = needs_slot.then(|| engine.slot_queue.lock().push());
-        route.assigned.update(&Progress::Tracked);
+        route.assigned.update(if route.assigned.is_leased { &Progress::Leased } else { &Progress::Tracked });
         Ticket {
             assigned: route.assigned.clone(),
             engine,

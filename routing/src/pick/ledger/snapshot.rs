@@ -18,6 +18,8 @@ pub struct OpenRequest {
     pub age_us: u64,
     /// True if the origin will publish the end of the request.
     pub is_tracked: bool,
+    /// See [`Progress::Leased`].
+    pub is_leased: bool,
 }
 
 impl Ledger {
@@ -34,13 +36,14 @@ impl Ledger {
             let assignment = queued.assignment.clone();
             let age_us = now_us.saturating_sub(queued.sent_us);
             let is_tracked = is_own(id) && state == State::Tracked;
-            open.insert(id, OpenRequest { assignment, age_us, is_tracked });
+            let is_leased = self.requests.get(&id).is_some_and(|entry| entry.is_leased);
+            open.insert(id, OpenRequest { assignment, age_us, is_tracked, is_leased });
         }
         for (id, entry) in &self.requests {
             if is_own(*id) && entry.state == State::Tracked && !open.contains_key(id) {
                 let assignment = assignment_after_prefill(*id, entry);
                 let age_us = now_us.saturating_sub(entry.sent_us);
-                open.insert(*id, OpenRequest { assignment, age_us, is_tracked: true });
+                open.insert(*id, OpenRequest { assignment, age_us, is_tracked: true, is_leased: entry.is_leased });
             }
         }
         let mut open: Vec<OpenRequest> = open.into_values().collect();
@@ -57,7 +60,7 @@ impl Ledger {
             Some(State::Sent | State::Tracked | State::Ended) => {}
         }
         if open.is_tracked {
-            self.update(now_us, id, &Progress::Tracked);
+            self.update(now_us, id, if open.is_leased { &Progress::Leased } else { &Progress::Tracked });
         }
     }
 

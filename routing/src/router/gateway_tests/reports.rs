@@ -154,3 +154,23 @@ async fn a_repeated_report_does_not_change_the_time_of_the_first_token() {
     }
     assert_eq!(node.records()[0].first_token_us.map(|us| us / 1_000_000), Some(2));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_ends_during_a_short_loss_of_the_link_leaves_no_load() {
+    let [holder, other] = [(); 2].map(|()| Node::new());
+    let link = holder.site.publish_to(&other.site);
+    sleep(SECOND).await;
+    let length = holder.choose(1).await;
+    holder.choose(2).await;
+    sleep(SECOND).await;
+    link.abort();
+    holder.report(2, Event::Completed);
+    sleep(2 * SECOND).await;
+    assert_eq!(other.open_tokens(), 2 * length);
+    holder.site.publish_to(&other.site);
+    for _ in 0..3 {
+        sleep(14 * SECOND).await;
+        assert_eq!(other.open_tokens(), length);
+        holder.report(1, Event::Running);
+    }
+}

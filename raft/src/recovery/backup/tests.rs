@@ -283,15 +283,17 @@ async fn takes_consistent_backups_under_load_one_at_a_time() {
     ready(&node).await;
     let stop = Arc::new(AtomicBool::new(false));
     let (load, ended) = (node.clone(), stop.clone());
+    let (has_written, mut writes) = tokio::sync::watch::channel(());
     let load = tokio::spawn(async move {
         let mut chain = 0;
         while !ended.load(Ordering::SeqCst) {
             chain += 1;
             load.submit(vec![update("lru", "r0", chain % 500)]).await.unwrap();
+            has_written.send_replace(());
         }
-        chain
     });
     for round in 0..5 {
+        writes.changed().await.unwrap();
         // The snapshot delays the first backup, so that it is still running when the second is requested.
         let snapshot = node.inner.context.state.begin_snapshot().await.unwrap();
         let mut parts = node.inner.backups.take().unwrap();
@@ -318,7 +320,7 @@ async fn takes_consistent_backups_under_load_one_at_a_time() {
         tokio::time::sleep(std::time::Duration::from_millis(1)).await;
     }
     stop.store(true, Ordering::SeqCst);
-    assert!(load.await.unwrap() > 0);
+    load.await.unwrap();
     node.stop().await;
 }
 

@@ -394,7 +394,8 @@ impl Journal {
         if let Some((asked, predicted)) = record.prompt_tokens.zip(record.predicted_tokens) {
             let unreported = entry.evidence.as_ref().map_or(0, |evidence| evidence.unreported_tokens);
             let estimated = if record.is_prediction_estimated { asked } else { unreported }.into();
-            let (asked, predicted) = (asked.into(), predicted.saturating_add(unreported).min(asked).into());
+            let predicted = predicted.saturating_add(unreported).min(asked).into();
+            let asked = asked.into();
             *self.predictions.lock() += HitCounts { asked, predicted, estimated, ..HitCounts::default() };
         }
         self.comparisons.add(now_us(), record);

@@ -85,7 +85,10 @@ impl LiveState {
             for mut ledger in tenant.ledgers.each().filter(|ledger| ledger.usage().requests > 0) {
                 let requests = tenant.gateway_requests.lock();
                 let kept: HashMap<RequestId, bool> = requests.open().map(|(_, one)| (one.id, is_kept(one))).collect();
-                ledger.stop_tracking(now_us, |id| kept.get(&id).map_or_else(|| is_lost(id), |is_kept| !is_kept));
+                ledger.stop_tracking(now_us, |id| match kept.get(&id) {
+                    Some(is_kept) => !is_kept,
+                    None => is_lost(id),
+                });
             }
         }
     }

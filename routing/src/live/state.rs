@@ -166,7 +166,8 @@ impl LiveState {
                 tenant()?.ledger_of(&open.assignment).restore(now_us(), open);
             }
             Kind::Reservation(reservation) => {
-                let (tenant, reservation) = (tenant()?, wire::read_reservation(now_us(), reservation)?);
+                let tenant = tenant()?;
+                let reservation = wire::read_reservation(now_us(), reservation)?;
                 let mut ledger = tenant.ledgers.lock([&reservation.replica], reservation.claim.pool);
                 ledger.restore_reservation(now_us(), reservation);
             }

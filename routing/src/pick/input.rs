@@ -344,7 +344,7 @@ pub enum Progress {
     Tokenized(Arc<[HashedPrefix]>),
     /// The origin tracks the response, and will publish its end.
     Tracked,
-    /// Like `Tracked`, but the request becomes untracked unless this is repeated in time.
+    /// Like `Tracked`, but the request becomes untracked unless this is repeated before its lease expires.
     Leased,
     /// The origin can no longer observe the request, which may still be running.
     Untracked,

@@ -332,7 +332,8 @@ impl Ledger {
             }
         }
         if matches!(progress, Progress::Leased) {
-            (entry.is_leased, entry.expires_us) = (true, now_us + LEASE_US);
+            entry.is_leased = true;
+            entry.expires_us = now_us + LEASE_US;
         } else if next != entry.state {
             entry.expires_us = now_us + next.lifetime_us();
         }

@@ -98,7 +98,8 @@ impl<'a> ChooseCall<'a> {
         self.must_cancel = first.as_ref().err().is_none_or(Error::is_transient);
         let (mut response, mut node) = first?;
 
-        let (began, earlier) = (Instant::now(), patience.wait.time);
+        let began = Instant::now();
+        let earlier = patience.wait.time;
         while response.retry_after_ms > 0 && patience.wait.time < patience.limit {
             patience.wait = Wait { time: earlier + began.elapsed(), reason: response.reason };
             (patience.on_wait)(&patience.wait);

@@ -107,24 +107,44 @@ fn keys_share_a_pool_by_their_weights() {
     }
 }
 
+/// Plays agents whose conversations overflow the caches of a fleet, and compares the throughput with sticky sessions.
+fn assert_protects(fleet: &Scenario, agents: Application, count: u64) {
+    let scenario = Scenario { nodes: 3, ..fleet.clone() };
+    let play = |routing| {
+        run(&scenario, routing, async |client| throughput(&client, &client.clone().closed_loop(agents, 0..count).await))
+    };
+    let sticky = play(Routing::Rival(Balancing::Sticky));
+    let protected = frontends().map(|(frontend, routing)| {
+        let protected = play(routing);
+        println!("events={}, {frontend}: {protected:.1} answers/s, {sticky:.1} with sticky sessions", fleet.has_events);
+        protected
+    });
+    assert!(protected.iter().all(|protected| *protected >= 1.5 * sticky));
+}
+
+fn agents(first: u32, later: u32, answer: u32) -> Application {
+    Application { later, turns: 20, pause_s: 3.0, keeps_answers: true, ..Application::questions(first, answer) }
+}
+
 #[test]
 #[ignore = "takes minutes without optimization"]
 fn agents_that_overflow_the_caches_are_protected() {
-    let questions = Application::questions(7_000, 50);
-    let agents = Application { later: 400, turns: 20, pause_s: 3.0, keeps_answers: true, ..questions };
     for has_events in [true, false] {
         let fleet = Scenario::of_fleet(vec![Profile { cache_tokens: 130_000, ..ENGINE }; 4], has_events);
-        let play = |routing| {
-            let scenario = Scenario { nodes: 3, ..fleet.clone() };
-            run(&scenario, routing, async |client| {
-                throughput(&client, &client.clone().closed_loop(agents, 0..80).await)
-            })
-        };
-        let sticky = play(Routing::Rival(Balancing::Sticky));
-        for (frontend, routing) in frontends() {
-            let protected = play(routing);
-            println!("events={has_events}, {frontend}: {protected:.1} answers/s, {sticky:.1} with sticky sessions");
-            assert!(protected >= 1.5 * sticky);
-        }
+        assert_protects(&fleet, agents(7_000, 400, 50), 80);
     }
+}
+
+/// The fixed time of these steps limits the prefills, and the counters can't separate it from the time of the tokens.
+#[test]
+#[ignore = "takes minutes without optimization"]
+fn caches_are_protected_if_steps_are_small() {
+    let fleet = |profile, engines| Scenario::of_fleet(vec![profile; engines], true);
+    assert_protects(&fleet(Profile::from_rates(56_000, 6_000, 25), 3), agents(8_000, 400, 8), 35);
+    assert_protects(&fleet(Profile::from_rates(8_000, 1_000, 25), 3), agents(1_100, 60, 8), 35);
+    assert_protects(
+        &fleet(Profile { cache_tokens: 130_000, step_tokens: 128, ..ENGINE }, 4),
+        agents(7_000, 400, 50),
+        80,
+    );
 }

@@ -108,6 +108,7 @@ impl Capacity {
         let decode_us = decode_tokens * step_time.token_us() * self.pace(&typical).unwrap_or(1.0);
         let has_short_steps = SHORT_STEP_FACTOR * decode_us > busy.us;
         self.find_slots(load_before, reading, has_short_steps);
+        self.measure_backlog(before.unwrap_or(reading), now_us, work.computed_tokens, pool);
     }
 
     /// Mean tokens that an answer in flight reads in each step: its prompt, and half of a typical answer.

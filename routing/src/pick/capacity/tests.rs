@@ -89,6 +89,32 @@ fn no_sample_ends_before_a_long_prompt_is_counted() {
     assert!(replica.capacity.pace(&typical).is_some());
 }
 
+/// The time of a prompt token after a replica has run four requests, and has then computed a prompt of 10,000 tokens
+/// every `seconds` with this load. The step time's estimate is 100 µs.
+fn prefill_token_us(seconds: u64, running: u32, waiting: u32, running_tokens: f64) -> f64 {
+    let mut replica = Replica::default();
+    replica.run(2, 4, 0, 0.0);
+    for _ in 0..20 {
+        for second in 1..=seconds {
+            replica.computed_tokens += if second == seconds { 10_000.0 } else { 0.0 };
+            // Without samples, the replica is as fast as a typical one.
+            replica.capacity.samples = Samples::default();
+            replica.capacity.period = Period::default();
+            replica.run(1, running, waiting, running_tokens);
+        }
+    }
+    replica.statistics.typical(replica.now_us).prefill_token_us.round()
+}
+
+#[test]
+fn only_requests_that_wait_for_earlier_prompts_show_the_prefill_rate() {
+    assert!((350.0..400.0).contains(&prefill_token_us(4, 2, 5, 20_000.0)));
+    assert!((700.0..800.0).contains(&prefill_token_us(20, 2, 5, 20_000.0)), "a stall counts only in part");
+    assert_eq!(prefill_token_us(4, 2, 0, 20_000.0), 100.0, "no request waits");
+    assert_eq!(prefill_token_us(4, 4, 5, 20_000.0), 100.0, "requests may wait for a slot");
+    assert_eq!(prefill_token_us(4, 2, 5, 100_000.0), 100.0, "requests wait for memory");
+}
+
 #[test]
 fn only_a_prompt_that_does_not_fit_waits_for_memory() {
     let mut replica = Replica::default();

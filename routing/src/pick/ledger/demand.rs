@@ -143,15 +143,15 @@ impl PoolWork {
         let pool_size = replicas.len() as f64;
         let samples: Vec<_> = replicas.iter().map(|replica| &replica.samples).collect();
         self.statistics.refresh(now_us, &samples);
+        let typical = self.statistics.typical(now_us);
         self.prefill_rate.counted = replicas.iter().map(|replica| replica.computed_rate(now_us)).sum();
-        self.prefill_rate.possible = pool_size * 1e6 / self.statistics.step_time.token_us();
+        self.prefill_rate.possible = pool_size * 1e6 / typical.prefill_token_us;
         self.prefill_rate.replicas = pool_size;
         let is_unreliable = |replica: &Capacity| replica.has_partial_metrics(now_us) || replica.has_other_clients();
         let unreliable_replicas = replicas.iter().filter(|replica| is_unreliable(replica)).count();
         self.prefill_rate.is_unreliable = 2 * unreliable_replicas >= replicas.len();
         self.keys.sweep(now_us, self.prefill_rate.possible);
 
-        let typical = self.statistics.typical(now_us);
         let mut total_utilization = 0.0;
         for replica in replicas {
             let is_measured = replica.pace(&typical).is_some();

@@ -4,6 +4,7 @@ import asyncio
 import random
 import signal
 
+from burst import BURST_TENANT, send_burst
 from checks import check_digests
 from deployment import WAIT_SECONDS, eventually, ip, issue_certificate
 from engines import SidecarEngine
@@ -44,6 +45,7 @@ class Faults:
         ]
         early_faults = [self.kill_all_nodes, self.lose_all_disks]
         yield from self.random.sample(early_faults, len(early_faults))
+        yield self.send_a_burst
         while True:
             yield from self.random.sample(faults, len(faults))
 
@@ -57,6 +59,10 @@ class Faults:
             if delete_data:
                 await process.delete_data()
             process.start()
+
+    async def send_a_burst(self) -> None:
+        async with self.cluster.client("lookup", BURST_TENANT, f"{self.lasting_node.host}:9090") as client:
+            await send_burst(client)
 
     async def kill_the_leader(self):
         node = self.random.choice(self.restartable_nodes)

@@ -18,6 +18,7 @@ import psutil
 from prefixd import UnavailableError
 
 import resources
+from burst import BURST_TENANT
 from chats import CHAT_TENANT, OVERFLOW_AGENTS, STEADY_AGENTS, Agents
 from checks import check_busy, check_entries, check_idle, check_processes
 from deployment import Cluster, Failure, Process, eventually, ip
@@ -67,11 +68,15 @@ class Run:
     async def start(self):
         await ip("link set lo up")
         await self.agents.start_engines()
-        await self.cluster.start([LARGE_TENANT, SMALL_TENANT, CHAT_TENANT])
+        await self.cluster.start([LARGE_TENANT, SMALL_TENANT, CHAT_TENANT, BURST_TENANT])
         large_blocks = int(CAPACITY_MARGIN * self.options.entries / LARGE_ENGINES)
         large_engines = [self.sidecar_engine(LARGE_TENANT, large_blocks) for _ in range(LARGE_ENGINES)]
         small_engines = [self.sidecar_engine(SMALL_TENANT, SMALL_ENGINE_BLOCKS) for _ in range(2)]
         small_engines += [self.contract_engine(number) for number in range(3)]
+        self.burst_engine = self.sidecar_engine(BURST_TENANT, SMALL_ENGINE_BLOCKS)
+        await self.burst_engine.start()
+        self.burst_engine.compute([Segment(8)])
+        self.burst_engine.sidecar.start()
         stall_clock = StallClock()
         self.spawn(stall_clock.run())
         first_node = f"{self.cluster.nodes[0].host}:9090"
@@ -191,6 +196,7 @@ class Run:
         for gateway in self.gateways:
             for engine in gateway.engines:
                 await engine.stop()
+        await self.burst_engine.stop()
         return self.results.failures
 
 

@@ -22,6 +22,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+/// With this header, a client replaces the default limit of its request's wait, in milliseconds.
+pub const MAX_WAIT_HEADER: &str = "x-max-wait-ms";
+
 const TENANT: &str = "default";
 /// The defaults of the client libraries.
 const MAX_WAIT_MS: u32 = 50_000;
@@ -51,13 +54,14 @@ pub fn start(addr: SocketAddr, nodes: &[Node], lost_share: f64) -> CancellationT
 async fn forward(State(gateway): State<Gateway>, request: Request) -> Result<Response, StatusCode> {
     let (mut head, body) = request.into_parts();
     let body = axum::body::to_bytes(body, usize::MAX).await.or(Err(StatusCode::BAD_REQUEST))?;
-    let client = head.headers.get("x-api-key").and_then(|key| key.to_str().ok()).unwrap_or_default().to_owned();
+    let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let client = header("x-api-key").to_owned();
     let request = ChooseRequest {
         tenant_id: TENANT.to_owned(),
         request_id: environment::random::<u64>() | 1,
         path: head.uri.path().to_owned(),
         body: body.clone(),
-        max_wait_ms: Some(MAX_WAIT_MS),
+        max_wait_ms: Some(header(MAX_WAIT_HEADER).parse().unwrap_or(MAX_WAIT_MS)),
         // As for the keys of the proxy.
         weight: client.parse().unwrap_or(1),
         client,

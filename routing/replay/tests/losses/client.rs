@@ -12,6 +12,7 @@ use prefixd_simulator::engine::DECODE_TIME_HEADER;
 use prefixd_test_simulation::balancer::CONVERSATION_HEADER;
 use prefixd_test_simulation::cluster::Node;
 use prefixd_test_simulation::engine::random_text;
+use prefixd_test_simulation::gateway::MAX_WAIT_HEADER;
 use prefixd_test_simulation::simulation::SmallBuffer;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -76,13 +77,15 @@ pub struct Client {
     pub proxies: Vec<SocketAddr>,
     pub key: Option<&'static str>,
     pub is_streamed: bool,
+    /// How long a gateway lets the requests wait in the queue; `None` for the default of the client libraries.
+    pub max_wait_ms: Option<u32>,
     /// The requests that are sent in this period are measured. No request is sent after it.
     pub period: Range<Instant>,
 }
 
 impl Client {
     pub fn new(proxies: Vec<SocketAddr>, period: Range<Instant>) -> Self {
-        Self { proxies, key: None, is_streamed: true, period }
+        Self { proxies, key: None, is_streamed: true, max_wait_ms: None, period }
     }
 
     pub fn of_nodes(nodes: &[Node], period: Range<Instant>) -> Self {
@@ -135,7 +138,10 @@ impl Client {
 
     /// The head of a chat request.
     fn request(&self) -> request::Builder {
-        let request = Request::post("/v1/chat/completions").header(CONTENT_TYPE, "application/json");
+        let mut request = Request::post("/v1/chat/completions").header(CONTENT_TYPE, "application/json");
+        if let Some(max_wait_ms) = self.max_wait_ms {
+            request = request.header(MAX_WAIT_HEADER, max_wait_ms);
+        }
         match self.key {
             Some(key) => request.header("x-api-key", key),
             None => request,

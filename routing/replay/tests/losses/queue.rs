@@ -62,6 +62,12 @@ fn with_key(client: &Client, key: &'static str) -> Client {
     Client { key: Some(key), ..client.clone() }
 }
 
+/// A job whose backlog takes longer than the default wait of a gateway. Its requests would otherwise move on to the
+/// engines' own queues, which have no shares.
+fn batch_job(client: &Client, key: &'static str) -> Client {
+    Client { max_wait_ms: Some(u32::MAX), ..with_key(client, key) }
+}
+
 #[test]
 #[ignore = "takes minutes without optimization"]
 fn people_meet_their_targets_beside_a_batch_job() {
@@ -71,7 +77,7 @@ fn people_meet_their_targets_beside_a_batch_job() {
                 let people =
                     Client { period: client.period.start + WARM_UP..client.period.end, ..with_key(&client, "people") };
                 let (jobs, questions) = tokio::join!(
-                    with_key(&client, "batch").closed_loop(batch, 0..700),
+                    batch_job(&client, "batch").closed_loop(batch, 0..700),
                     people.open_loop(Application::questions(500, 200), 0.7)
                 );
                 (summarize(&scenario, &questions), throughput(&client, &jobs) + throughput(&client, &questions))
@@ -96,8 +102,8 @@ fn keys_share_a_pool_by_their_weights() {
         for (frontend, routing) in frontends() {
             let ratio = run(&scenario, routing, async |client| {
                 let (heavy, light) = tokio::join!(
-                    with_key(&client, "3").closed_loop(batch, 0..600),
-                    with_key(&client, "1").closed_loop(batch, 600..1_000)
+                    batch_job(&client, "3").closed_loop(batch, 0..600),
+                    batch_job(&client, "1").closed_loop(batch, 600..1_000)
                 );
                 throughput(&client, &heavy) / throughput(&client, &light)
             });

@@ -52,12 +52,14 @@ impl Capacity {
         }
     }
 
-    /// True if requests wait in the engine, although it has a slot, memory and the adapter for one more.
+    /// True if requests keep waiting in the engine, although it has a slot, memory and the adapter for one more. A brief
+    /// queue doesn't show that the engine stays busy until the next reading.
     fn has_backlog(&self, reading: Reading, typical: &Typical) -> bool {
         let load = reading.load;
         let has_slot = load.running_requests < reading.max_running.unwrap_or(self.most_running);
         let has_memory = reading.cache_tokens.is_none_or(|tokens| load.running_tokens + typical.prompt_tokens < tokens);
-        load.waiting_requests > reading.blocked_requests
+        self.has_lasting_queue(load.reported_us)
+            && load.waiting_requests > reading.blocked_requests
             && has_slot
             && has_memory
             && self.has_adapter_places()

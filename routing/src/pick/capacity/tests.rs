@@ -116,6 +116,17 @@ fn only_requests_that_wait_for_earlier_prompts_show_the_prefill_rate() {
 }
 
 #[test]
+fn brief_queues_do_not_show_the_prefill_rate() {
+    let mut replica = Replica::default();
+    replica.run(2, 4, 0, 0.0);
+    for waiting in [1, 1, 0].repeat(20) {
+        replica.computed_tokens += 1_000.0;
+        replica.run(1, 2, waiting, 20_000.0);
+    }
+    assert_eq!(replica.statistics.typical(replica.now_us).prefill_token_us.round(), 100.0);
+}
+
+#[test]
 fn only_a_prompt_that_does_not_fit_waits_for_memory() {
     let mut replica = Replica::default();
     replica.run(2, 10, 0, 80_000.0);

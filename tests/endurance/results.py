@@ -147,7 +147,7 @@ class Results:
 
     def check_leaks(self, node, sidecar):
         """Checks the resources of a node and a sidecar that have run since the first faults."""
-        if self.minute() < (BASELINE_PERIODS + 1) * PERIOD_MINUTES:
+        if self.minute() - self.end_of_burst() < (BASELINE_PERIODS + 1) * PERIOD_MINUTES:
             self.log("the run is too short to show a leak")
             return
         self.check_growth(node, resources.MAX_NODE_GROWTH)
@@ -171,7 +171,13 @@ class Results:
         return max(self.medians(subject, quantity)[:BASELINE_PERIODS])
 
     def medians(self, subject, quantity):
-        return resources.period_medians(self.series[quantity][subject], self.minute())
+        start = self.end_of_burst()
+        samples = {minute - start: value for minute, value in self.series[quantity][subject].items()}
+        return resources.period_medians(samples, self.minute() - start)
+
+    def end_of_burst(self) -> float:
+        """Returns the minute from which the nodes' tables are full."""
+        return next((self.minute(fault.end) for fault in self.faults if fault.name == "send a burst"), math.inf)
 
     def record_recall(self, lookups):
         for producer, group in by_producer(lookup for lookup in lookups if lookup.cached > 0):

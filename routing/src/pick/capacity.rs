@@ -17,7 +17,7 @@ use crate::pick::decaying::DecayingSum;
 use crate::pick::input::{LoadReport, MAX_UNPROVEN_TOKENS, Reading, Request};
 use crate::pick::measured::Measured;
 use crate::pick::step_time::{Samples, StepTime};
-use backlog::Backlogs;
+use backlog::Backlog;
 use coverage::Coverage;
 use hashbrown::HashMap;
 use learning::Period;
@@ -92,7 +92,6 @@ impl Batch {
 #[derive(Debug, Default)]
 pub(super) struct PoolStatistics {
     pub(super) step_time: StepTime,
-    backlogs: Backlogs,
     /// The lowest [`Capacity::pace`] among the pool's replicas.
     fastest_pace: Option<f64>,
     /// Recent output tokens and finished answers, from the replicas whose metrics count tokens.
@@ -113,8 +112,6 @@ pub(super) struct PoolStatistics {
 #[derive(Copy, Clone, Debug)]
 pub(super) struct Typical {
     step_time: StepTime,
-    /// Microseconds of a prompt token on a replica that computes as many as it can.
-    pub(super) prefill_token_us: f64,
     /// Mean length of an answer and of a prompt.
     answer_tokens: f64,
     prompt_tokens: f64,
@@ -158,7 +155,6 @@ impl PoolStatistics {
         let answers = self.finished_answers.at(now_us).max(0.0) + PRIOR_ANSWERS;
         Typical {
             step_time: self.step_time,
-            prefill_token_us: self.backlogs.token_us(now_us, self.step_time.token_us()),
             answer_tokens: (generated_tokens / answers).min(MAX_ANSWER_TOKENS),
             prompt_tokens: self.prompt_tokens.at(now_us) / self.requests.at(now_us).max(1.0),
             adapters: self.adapters.len(),
@@ -247,13 +243,12 @@ pub(super) struct Capacity {
     /// True if a prefill may have been in progress at the latest reading.
     was_computing_prompt: bool,
     pub(super) samples: Samples,
-    /// Time of a [backlog] since the counters last included a prompt.
-    backlog_us: u64,
     /// The most requests that have run at once.
     most_running: u32,
     /// When a queue last showed that `most_running` is the limit of slots.
     limited_us: Option<u64>,
     window: Window,
+    backlog: Backlog,
     coverage: Coverage,
     recent: RecentWork,
 }
@@ -263,6 +258,7 @@ impl Capacity {
     pub(super) fn send(&mut self, now_us: u64, request: Footprint, uncached_tokens: u32) {
         self.window.uncached_tokens.add(now_us, uncached_tokens.into());
         self.window.sent.add(now_us, 1.0);
+        self.backlog.send(request.prompt_tokens);
         self.unreported.add(request);
         self.new_answers += f64::from(request.answers);
     }

@@ -89,41 +89,51 @@ fn no_sample_ends_before_a_long_prompt_is_counted() {
     assert!(replica.capacity.pace(&typical).is_some());
 }
 
-/// The time of a prompt token after a replica has run four requests, and has then computed a prompt of 10,000 tokens
-/// every `seconds` with this load. The step time's estimate is 100 µs.
-fn prefill_token_us(seconds: u64, running: u32, waiting: u32, running_tokens: f64) -> f64 {
+/// A replica that has run ten requests and received a prompt of `longest_prompt` tokens, and has then repeated these
+/// numbers of running and waiting requests for two minutes. Its prompts take a quarter of that time by the step time.
+fn after_queue(loads: &[(u32, u32)], longest_prompt: u32) -> Replica {
     let mut replica = Replica::default();
-    replica.run(2, 4, 0, 0.0);
+    replica.run(2, 10, 0, 0.0);
+    replica.capacity.send(replica.now_us, Footprint { prompt_tokens: longest_prompt, ..REQUEST }, 0);
     for _ in 0..20 {
-        for second in 1..=seconds {
-            replica.computed_tokens += if second == seconds { 10_000.0 } else { 0.0 };
-            // Without samples, the replica is as fast as a typical one.
-            replica.capacity.samples = Samples::default();
-            replica.capacity.period = Period::default();
-            replica.run(1, running, waiting, running_tokens);
-        }
+        replica.capacity.track(replica.now_us, REQUEST);
     }
-    replica.statistics.typical(replica.now_us).prefill_token_us.round()
+    for &(running, waiting) in loads.iter().cycle().take(120) {
+        replica.computed_tokens += 2_500.0;
+        replica.run(1, running, waiting, 60_000.0);
+    }
+    replica
+}
+
+fn slowdown(replica: &Replica) -> f64 {
+    replica.capacity.backlog_slowdown(replica.now_us, &replica.statistics.typical(replica.now_us))
 }
 
 #[test]
-fn only_requests_that_wait_for_earlier_prompts_show_the_prefill_rate() {
-    assert!((350.0..400.0).contains(&prefill_token_us(4, 2, 5, 20_000.0)));
-    assert!((700.0..800.0).contains(&prefill_token_us(20, 2, 5, 20_000.0)), "a stall counts only in part");
-    assert_eq!(prefill_token_us(4, 2, 0, 20_000.0), 100.0, "no request waits");
-    assert_eq!(prefill_token_us(4, 4, 5, 20_000.0), 100.0, "requests may wait for a slot");
-    assert_eq!(prefill_token_us(4, 2, 5, 100_000.0), 100.0, "requests wait for memory");
+fn only_requests_that_keep_waiting_for_earlier_prompts_are_a_backlog() {
+    assert!(slowdown(&after_queue(&[(2, 5)], 1_000)) > 3.0);
+    for (loads, longest_prompt, reason) in [
+        (&[(2, 0)][..], 1_000, "no request waits"),
+        (&[(2, 1), (2, 0)], 1_000, "the queues are brief"),
+        (&[(10, 5), (9, 5), (9, 5)], 1_000, "the slots are in use, except for an answer that has just ended"),
+        (&[(10, 5), (10, 5), (2, 5)], 1_000, "the slots are mostly in use"),
+        (&[(2, 5)], 50_000, "one long prompt waits for memory"),
+        (&[(2, 50)], 1_000, "the prompts of other clients may wait for memory"),
+    ] {
+        assert_eq!(slowdown(&after_queue(loads, longest_prompt)), 1.0, "{reason}");
+    }
 }
 
 #[test]
-fn brief_queues_do_not_show_the_prefill_rate() {
-    let mut replica = Replica::default();
-    replica.run(2, 4, 0, 0.0);
-    for waiting in [1, 1, 0].repeat(20) {
-        replica.computed_tokens += 1_000.0;
-        replica.run(1, 2, waiting, 20_000.0);
-    }
-    assert_eq!(replica.statistics.typical(replica.now_us).prefill_token_us.round(), 100.0);
+fn a_backlog_is_forgotten_after_some_minutes_and_at_a_restart() {
+    let mut replica = after_queue(&[(2, 5)], 1_000);
+    replica.run(900, 3, 0, 0.0);
+    assert!(slowdown(&replica) < 1.1);
+
+    let mut replica = after_queue(&[(2, 5)], 1_000);
+    replica.computed_tokens = 0.0;
+    replica.run(1, 0, 0, 0.0);
+    assert_eq!(slowdown(&replica), 1.0);
 }
 
 #[test]

@@ -131,6 +131,7 @@ fn a_backlog_is_forgotten_after_some_minutes_and_at_a_restart() {
     assert!(slowdown(&replica) < 1.1);
 
     let mut replica = after_queue(&[(2, 5)], 1_000);
+    replica.generated_tokens = 0.0;
     replica.computed_tokens = 0.0;
     replica.run(1, 0, 0, 0.0);
     assert_eq!(slowdown(&replica), 1.0);

@@ -147,37 +147,37 @@ class Results:
 
     def check_leaks(self, node, sidecar):
         """Checks the resources of a node and a sidecar that have run since the first faults."""
-        if self.minute() - self.end_of_burst() < (BASELINE_PERIODS + 1) * PERIOD_MINUTES:
+        needed_minutes = (BASELINE_PERIODS + 1) * PERIOD_MINUTES
+        if self.minute() < needed_minutes:
             self.log("the run is too short to show a leak")
             return
-        self.check_growth(node, resources.MAX_NODE_GROWTH)
+        burst_end = next((self.minute(fault.end) for fault in self.faults if fault.name == "send a burst"), math.inf)
+        if self.minute() - burst_end < needed_minutes:
+            self.log(f"a node's leak shows only {needed_minutes} minutes after the burst; run for longer", is_ok=False)
+        else:
+            self.check_growth(node, resources.MAX_NODE_GROWTH, burst_end)
         self.check_growth(sidecar, resources.MAX_SIDECAR_GROWTH)
         # A recovery empties the log and deletes a snapshot, so a node's disk use has no baseline.
         entries = max(self.series[ENTRIES]["index"].values()) * 1e6
         self.check_limit(node, LOG, resources.MAX_LOG_MIB)
         self.check_limit(node, OTHER_FILES, resources.MAX_SNAPSHOT_BYTES_PER_ENTRY * entries / MIB)
 
-    def check_growth(self, subject, max_growth):
+    def check_growth(self, subject, max_growth, start=0):
         for quantity, growth in max_growth.items():
-            self.check_limit(subject, quantity, self.baseline(subject, quantity) + growth)
-        self.check_limit(subject, RESIDENT, resources.MAX_RESIDENT_PER_ALLOCATED * self.baseline(subject, ALLOCATED))
+            self.check_limit(subject, quantity, self.baseline(subject, quantity, start) + growth, start)
+        self.check_limit(subject, RESIDENT, resources.MAX_RESIDENT_PER_ALLOCATED * self.baseline(subject, ALLOCATED, start), start)
 
-    def check_limit(self, subject, quantity, limit):
-        medians = self.medians(subject, quantity)
+    def check_limit(self, subject, quantity, limit, start=0):
+        medians = self.medians(subject, quantity, start)
         values = " ".join(f"{median:.1f}" for median in medians)
         self.log(f"{subject}: {quantity}: {values}; the limit is {limit:.1f}", max(medians) <= limit)
 
-    def baseline(self, subject, quantity):
-        return max(self.medians(subject, quantity)[:BASELINE_PERIODS])
+    def baseline(self, subject, quantity, start):
+        return max(self.medians(subject, quantity, start)[:BASELINE_PERIODS])
 
-    def medians(self, subject, quantity):
-        start = self.end_of_burst()
+    def medians(self, subject, quantity, start):
         samples = {minute - start: value for minute, value in self.series[quantity][subject].items()}
         return resources.period_medians(samples, self.minute() - start)
-
-    def end_of_burst(self) -> float:
-        """Returns the minute from which the nodes' tables are full."""
-        return next((self.minute(fault.end) for fault in self.faults if fault.name == "send a burst"), math.inf)
 
     def record_recall(self, lookups):
         for producer, group in by_producer(lookup for lookup in lookups if lookup.cached > 0):

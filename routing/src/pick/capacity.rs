@@ -7,9 +7,9 @@
 //! An *answer* is one sequence that the engine generates, and a *step* is one iteration of its scheduler. A request is
 //! *tracked* if a node observes its response, and will therefore see its end.
 
-mod backlog;
 mod coverage;
 mod learning;
+mod prefill_bound;
 mod utilization;
 mod window;
 
@@ -17,10 +17,10 @@ use crate::pick::decaying::DecayingSum;
 use crate::pick::input::{LoadReport, MAX_UNPROVEN_TOKENS, Reading, Request};
 use crate::pick::measured::Measured;
 use crate::pick::step_time::{Samples, StepTime};
-use backlog::Backlog;
 use coverage::Coverage;
 use hashbrown::HashMap;
 use learning::Period;
+use prefill_bound::PrefillBound;
 use utilization::RecentWork;
 use window::{SLOW_GROWTH, Window};
 use xxhash_rust::xxh3::xxh3_64;
@@ -248,7 +248,7 @@ pub(super) struct Capacity {
     /// When a queue last showed that `most_running` is the limit of slots.
     limited_us: Option<u64>,
     window: Window,
-    backlog: Backlog,
+    prefill_bound: PrefillBound,
     coverage: Coverage,
     recent: RecentWork,
 }
@@ -258,7 +258,7 @@ impl Capacity {
     pub(super) fn send(&mut self, now_us: u64, request: Footprint, uncached_tokens: u32) {
         self.window.uncached_tokens.add(now_us, uncached_tokens.into());
         self.window.sent.add(now_us, 1.0);
-        self.backlog.send(request.prompt_tokens);
+        self.prefill_bound.send(request.prompt_tokens);
         self.unreported.add(request);
         self.new_answers += f64::from(request.answers);
     }

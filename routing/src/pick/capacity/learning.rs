@@ -73,7 +73,7 @@ impl Capacity {
         let Some(work) = work else {
             // The engine may have restarted with other limits.
             self.most_running = 0;
-            self.backlog.restart();
+            self.prefill_bound.restart();
             self.limited_us = None;
             return;
         };
@@ -109,7 +109,7 @@ impl Capacity {
         let decode_us = decode_tokens * step_time.token_us() * self.pace(&typical).unwrap_or(1.0);
         let has_short_steps = SHORT_STEP_FACTOR * decode_us > busy.us;
         self.find_slots(load_before, reading, has_short_steps);
-        self.measure_backlog(before.unwrap_or(reading), now_us, work.computed_tokens);
+        self.measure_prefills(before.unwrap_or(reading), now_us, work.computed_tokens);
     }
 
     /// Mean tokens that an answer in flight reads in each step: its prompt, and half of a typical answer.

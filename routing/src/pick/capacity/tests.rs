@@ -106,11 +106,11 @@ fn after_queue(loads: &[(u32, u32)], longest_prompt: u32) -> Replica {
 }
 
 fn slowdown(replica: &Replica) -> f64 {
-    replica.capacity.backlog_slowdown(replica.now_us, &replica.statistics.typical(replica.now_us))
+    replica.capacity.prefill_slowdown(replica.now_us, &replica.statistics.typical(replica.now_us))
 }
 
 #[test]
-fn only_requests_that_keep_waiting_for_earlier_prompts_are_a_backlog() {
+fn only_requests_that_keep_waiting_for_earlier_prompts_show_a_slowdown() {
     assert!(slowdown(&after_queue(&[(2, 5)], 1_000)) > 3.0);
     for (loads, longest_prompt, reason) in [
         (&[(2, 0)][..], 1_000, "no request waits"),
@@ -125,7 +125,7 @@ fn only_requests_that_keep_waiting_for_earlier_prompts_are_a_backlog() {
 }
 
 #[test]
-fn a_backlog_is_forgotten_after_some_minutes_and_at_a_restart() {
+fn a_slowdown_is_forgotten_after_some_minutes_and_at_a_restart() {
     let mut replica = after_queue(&[(2, 5)], 1_000);
     replica.run(900, 3, 0, 0.0);
     assert!(slowdown(&replica) < 1.1);

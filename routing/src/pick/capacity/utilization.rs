@@ -62,7 +62,7 @@ impl Capacity {
     pub(in crate::pick) fn is_mostly_idle(&self, now_us: u64, typical: &Typical) -> bool {
         let Some(report) = self.report.filter(|report| report.is_valid(now_us)) else { return false };
         let Some(us_per_token) = self.counted_us_per_token(typical) else { return false };
-        let sent_rate = self.window.uncached_tokens.rate(now_us) * self.backlog_slowdown(now_us, typical);
+        let sent_rate = self.window.uncached_tokens.rate(now_us) * self.prefill_slowdown(now_us, typical);
         let work_rate = self.recent.latest_work.rate(now_us).max(sent_rate);
         let utilization = work_rate * us_per_token / 1e6;
         report.waiting_requests == 0 && utilization < MOSTLY_IDLE_UTILIZATION

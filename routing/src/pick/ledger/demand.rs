@@ -144,9 +144,9 @@ impl PoolWork {
         let samples: Vec<_> = replicas.iter().map(|replica| &replica.samples).collect();
         self.statistics.refresh(now_us, &samples);
         let typical = self.statistics.typical(now_us);
-        let shares_of_rate: f64 = replicas.iter().map(|replica| 1.0 / replica.backlog_slowdown(now_us, &typical)).sum();
+        let total_speed: f64 = replicas.iter().map(|replica| 1.0 / replica.prefill_slowdown(now_us, &typical)).sum();
         self.prefill_rate.counted = replicas.iter().map(|replica| replica.computed_rate(now_us)).sum();
-        self.prefill_rate.possible = shares_of_rate * 1e6 / self.statistics.step_time.token_us();
+        self.prefill_rate.possible = total_speed * 1e6 / self.statistics.step_time.token_us();
         self.prefill_rate.replicas = pool_size;
         let is_unreliable = |replica: &Capacity| replica.has_partial_metrics(now_us) || replica.has_other_clients();
         let unreliable_replicas = replicas.iter().filter(|replica| is_unreliable(replica)).count();

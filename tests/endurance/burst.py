@@ -1,12 +1,17 @@
-"""A burst of new prompts that fills the nodes' bounded tables of requests, whose slow growth would look like a leak."""
+"""A burst of new prompts that fills the nodes' bounded tables of requests, whose slow growth would look like a leak.
+
+It is a program of its own, because each call would otherwise wait for the busy event loop of the other traffic.
+"""
 
 import array
 import asyncio
+import pathlib
 import random
+import sys
 
 from prefixd import AsyncClient
 
-from deployment import Failure, eventually
+from deployment import Failure, client_credentials, eventually
 from engines import MODEL
 
 BURST_TENANT = "burst"
@@ -40,3 +45,13 @@ async def send_burst(client: AsyncClient) -> None:
         await asyncio.gather(*(send_in_turn(prompts // SENDERS, tokens) for _ in range(SENDERS)))
         if failures > MAX_FAILED_SHARE * prompts:
             raise Failure(f"{failures} choices for {prompts} prompts of {tokens} tokens have failed")
+
+
+async def main(server: str) -> None:
+    token = await asyncio.to_thread(pathlib.Path("lookup.token").read_text)
+    async with AsyncClient(server, tenant=BURST_TENANT, token=token, credentials=client_credentials()) as client:
+        await send_burst(client)
+
+
+if __name__ == "__main__":
+    asyncio.run(main(sys.argv[1]))

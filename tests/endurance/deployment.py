@@ -157,8 +157,8 @@ class Cluster:
         with open("tokens", "w") as file:
             for right, token in self.tokens.items():
                 print(token, ",".join(f"{right}:{tenant}" for tenant in tenants), file=file)
-        with open("report.token", "w") as file:
-            file.write(self.tokens["report"])
+        for right, token in self.tokens.items():
+            pathlib.Path(f"{right}.token").write_text(token)
 
     async def wait_until_ready(self):
         for node in self.nodes:

@@ -3,10 +3,11 @@
 import asyncio
 import random
 import signal
+import sys
 
-from burst import BURST_TENANT, send_burst
+import burst
 from checks import check_digests
-from deployment import WAIT_SECONDS, eventually, ip, issue_certificate
+from deployment import WAIT_SECONDS, eventually, ip, issue_certificate, run
 from engines import SidecarEngine
 
 
@@ -61,8 +62,7 @@ class Faults:
             process.start()
 
     async def send_a_burst(self) -> None:
-        async with self.cluster.client("lookup", BURST_TENANT, f"{self.lasting_node.host}:9090") as client:
-            await send_burst(client)
+        await run(sys.executable, "-B", burst.__file__, f"{self.lasting_node.host}:9090")
 
     async def kill_the_leader(self):
         node = self.random.choice(self.restartable_nodes)

@@ -24,7 +24,7 @@ const STEADY_REQUESTS: u32 = 3;
 /// Readings that are further apart aren't compared.
 const MAX_GAP_US: u64 = 30_000_000;
 /// Memory isn't the cause of a queue if less than this share of it is in use.
-const FREE_MEMORY_USAGE: f64 = 0.8;
+pub(super) const FREE_MEMORY_USAGE: f64 = 0.8;
 /// Prefills aren't the cause of a queue if the busy time is less than this multiple of the decode time.
 const SHORT_STEP_FACTOR: f64 = 3.0;
 
@@ -106,10 +106,12 @@ impl Capacity {
         // A step that generates no token only computes a chunk of a prompt.
         let decode_steps = steps.min(work.generated_tokens);
         let decode_tokens = decode_steps * step_time.fixed() + answer_work;
-        let decode_us = decode_tokens * step_time.token_us() * self.pace(&typical).unwrap_or(1.0);
+        let token_us = step_time.token_us() * self.pace(&typical).unwrap_or(1.0);
+        let decode_us = decode_tokens * token_us;
         let has_short_steps = SHORT_STEP_FACTOR * decode_us > busy.us;
         self.find_slots(load_before, reading, has_short_steps);
-        self.measure_prefills(before.unwrap_or(reading), now_us, work.computed_tokens);
+        let prefill_token_us = token_us * self.prefill_slowdown(now_us, &typical);
+        self.measure_prefills(before.unwrap_or(reading), now_us, work.computed_tokens, prefill_token_us);
     }
 
     /// Mean tokens that an answer in flight reads in each step: its prompt, and half of a typical answer.

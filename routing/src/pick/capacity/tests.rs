@@ -92,15 +92,20 @@ fn no_sample_ends_before_a_long_prompt_is_counted() {
 /// A replica that has run ten requests and received a prompt of `longest_prompt` tokens, and has then repeated these
 /// numbers of running and waiting requests for two minutes. Its prompts take a quarter of that time by the step time.
 fn after_queue(loads: &[(u32, u32)], longest_prompt: u32) -> Replica {
+    let mut replica = before_queue(longest_prompt);
+    for &(running, waiting) in loads.iter().cycle().take(120) {
+        replica.computed_tokens += 2_500.0;
+        replica.run(1, running, waiting, 60_000.0);
+    }
+    replica
+}
+
+fn before_queue(longest_prompt: u32) -> Replica {
     let mut replica = Replica::default();
     replica.run(2, 10, 0, 0.0);
     replica.capacity.send(replica.now_us, Footprint { prompt_tokens: longest_prompt, ..REQUEST }, 0);
     for _ in 0..20 {
         replica.capacity.track(replica.now_us, REQUEST);
-    }
-    for &(running, waiting) in loads.iter().cycle().take(120) {
-        replica.computed_tokens += 2_500.0;
-        replica.run(1, running, waiting, 60_000.0);
     }
     replica
 }
@@ -122,6 +127,51 @@ fn only_requests_that_keep_waiting_for_earlier_prompts_show_a_slowdown() {
     ] {
         assert_eq!(slowdown(&after_queue(loads, longest_prompt)), 1.0, "{reason}");
     }
+}
+
+/// Lets a replica compute a prompt at the rate that the step time predicts, while other requests wait.
+fn compute(replica: &mut Replica, seconds: u64, waiting: u32, is_counted_first: bool) {
+    let typical = replica.statistics.typical(replica.now_us);
+    let token_us = replica.capacity.counted_us_per_token(&typical).unwrap_or(typical.step_time.token_us());
+    for second in 1..=seconds {
+        if second == if is_counted_first { 1 } else { seconds } {
+            replica.computed_tokens += (seconds * SECOND) as f64 / token_us;
+        }
+        replica.run(1, 2, waiting, 10_000.0);
+    }
+}
+
+#[test]
+fn the_time_of_a_long_prompt_is_not_charged_to_a_short_one() {
+    for is_counted_first in [true, false] {
+        let mut replica = before_queue(1_000);
+        for _ in 0..4 {
+            for (seconds, waiting) in [(1, 0), (1, 1), (20, 1), (1, 1), (1, 0)] {
+                compute(&mut replica, seconds, waiting, is_counted_first);
+            }
+        }
+        assert!(slowdown(&replica) < 1.2, "{} if counted first: {is_counted_first}", slowdown(&replica));
+    }
+}
+
+#[test]
+fn answers_that_were_preempted_show_no_slowdown() {
+    let mut replica = before_queue(50);
+    for _ in 0..120 {
+        replica.computed_tokens += 2_500.0;
+        replica.run(1, 2, 5, 97_000.0);
+    }
+    assert_eq!(slowdown(&replica), 1.0);
+}
+
+#[test]
+fn a_stall_is_no_slowdown() {
+    let mut replica = after_queue(&[(2, 5)], 1_000);
+    let before = slowdown(&replica);
+    replica.run(100, 2, 5, 60_000.0);
+    replica.computed_tokens += 2_500.0;
+    replica.run(1, 2, 5, 60_000.0);
+    assert!(slowdown(&replica) < 1.2 * before, "{} after {before}", slowdown(&replica));
 }
 
 #[test]

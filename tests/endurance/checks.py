@@ -1,6 +1,8 @@
 """The checks after each fault, while the traffic continues, and those of the end. They raise `Failure`."""
 
+import asyncio
 import functools
+import json
 import pathlib
 
 from deployment import Failure, Node, eventually
@@ -42,8 +44,8 @@ async def check_entries(nodes, tenant, durable_reports, watcher):
     acknowledged = durable_reports.unexpired_entries()
     # If the digests agree, the entries of one node stand for those of all nodes.
     await check_digests(nodes)
-    listing = await nodes[0].query("entries", f"--tenant={tenant}", "--limit=1000000")
-    listed = {(entry["replica"], bytes.fromhex(entry["hash"])) for entry in listing["entries"]}
+    listing = await nodes[0].ctl("--json", "entries", f"--tenant={tenant}", "--limit=1000000")
+    listed = await asyncio.to_thread(parse_entries, listing)
     lost = acknowledged - listed
     if lost:
         raise Failure(f"{len(lost)} of {len(acknowledged)} acknowledged reports are lost, such as {lost.pop()}")
@@ -56,6 +58,12 @@ async def check_entries(nodes, tenant, durable_reports, watcher):
     surplus = watcher.entries - listed - watcher.changed
     if missing or surplus:
         raise Failure(f"the watcher lacks {len(missing)} of {len(listed)} entries, and has {len(surplus)} others")
+
+
+def parse_entries(listing: str) -> set[tuple[str, bytes]]:
+    # Without a hook, the parser would hold the interpreter's lock for the whole listing, and stall the traffic.
+    entries = json.loads(listing, object_hook=lambda fields: fields)["entries"]
+    return {(entry["replica"], bytes.fromhex(entry["hash"])) for entry in entries}
 
 
 async def wait_for_watcher(durable_reports, watcher):

@@ -147,7 +147,7 @@ class Run:
 
         nodes = self.cluster.nodes
         with self.continue_after_failure():
-            check_processes(self.processes())
+            await asyncio.to_thread(check_processes, self.processes())
             for node in nodes:
                 await node.check_ready()
             await check_entries(nodes, SMALL_TENANT, self.durable_reports, self.watcher)
@@ -197,6 +197,7 @@ class Run:
             for engine in gateway.engines:
                 await engine.stop()
         await self.burst_engine.stop()
+        self.results.writer.shutdown()
         return self.results.failures
 
 

@@ -1,6 +1,7 @@
 """The measurements of a run, their limits, and the plot."""
 
 import collections
+import concurrent.futures
 import dataclasses
 import math
 import statistics
@@ -59,11 +60,18 @@ def by_producer(lookups):
     return sorted(groups.items())
 
 
+def save_sample(*fields: str) -> None:
+    with open("samples.tsv", "a") as file:
+        print(*fields, sep="\t", file=file)
+
+
 class Results:
     def __init__(self):
         self.start = time.monotonic()
         self.faults = []
         self.failures = []
+        # A write can block for seconds while the nodes sync their snapshots, and would stall the traffic's event loop.
+        self.writer = concurrent.futures.ThreadPoolExecutor(max_workers=1)
         # For each quantity and each subject, such as a node, the values by the minute of the run.
         self.series = {quantity: collections.defaultdict(dict) for quantity in (RECALL, ENTRIES, *resources.QUANTITIES)}
 
@@ -72,15 +80,14 @@ class Results:
 
     def log(self, text, is_ok=True):
         line = f"{self.minute():5.1f} min  {'' if is_ok else 'FAILED: '}{text}"
-        print(line, flush=True)
+        self.writer.submit(print, line, flush=True)
         if not is_ok:
             self.failures.append(line)
 
     def record(self, quantity, subject, value):
         minute = self.minute()
         self.series[quantity][subject][minute] = value
-        with open("samples.tsv", "a") as file:
-            print(f"{minute:.2f}", subject, quantity, f"{value:.2f}", sep="\t", file=file)
+        self.writer.submit(save_sample, f"{minute:.2f}", subject, quantity, f"{value:.2f}")
 
     def check_recall(self, lookups):
         """Checks the lookups since the latest fault should have healed."""

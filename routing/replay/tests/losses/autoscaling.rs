@@ -59,9 +59,16 @@ async fn follow_load(profile: Profile, application: Application, peak_rate: f64)
     let mut running = 1;
     resize(&nodes[0], MAX_ENGINES, running).await;
     let mut phases = Vec::new();
-    for (load, ticks) in PHASES {
+    for (phase, (load, ticks)) in PHASES.into_iter().enumerate() {
         let end = Instant::now() + TICK * ticks;
-        tokio::spawn(Client::of_nodes(&nodes, end..end).open_loop(application, load * peak_rate));
+        let client = Client::of_nodes(&nodes, end..end);
+        // In the last phase, as few as eight conversations are live. With random arrivals, their real demand would vary
+        // by a third, and a fleet that follows it would seem to oscillate.
+        if phase == PHASES.len() - 1 {
+            tokio::spawn(client.regular_loop(application, load * peak_rate));
+        } else {
+            tokio::spawn(client.open_loop(application, load * peak_rate));
+        }
         let first = autoscaler.sizes.len();
         for _ in 0..ticks {
             sleep(TICK).await;

@@ -110,10 +110,19 @@ impl Client {
 
     /// Begins conversations at random times, at a mean rate per second.
     pub async fn open_loop(self, application: Application, rate: f64) -> Vec<Reply> {
+        self.begin_conversations(application, |rng| exponential(rng) / rate).await
+    }
+
+    /// Begins conversations at equal intervals, at a rate per second.
+    pub async fn regular_loop(self, application: Application, rate: f64) -> Vec<Reply> {
+        self.begin_conversations(application, |_| 1.0 / rate).await
+    }
+
+    async fn begin_conversations(self, application: Application, pause_s: impl Fn(&mut StdRng) -> f64) -> Vec<Reply> {
         let mut conversations = Vec::new();
         while Instant::now() < self.period.end {
             let mut rng = StdRng::seed_from_u64(environment::random());
-            sleep(Duration::from_secs_f64(exponential(&mut rng) / rate)).await;
+            sleep(Duration::from_secs_f64(pause_s(&mut rng))).await;
             let client = self.clone();
             conversations.push(tokio::spawn(async move { converse(application, &client, &mut rng).await }));
         }

@@ -30,6 +30,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const MAX_LOST_SHARE: f64 = 0.02;
 /// Share by which the times of a draw may change by chance.
 const NOISE: f64 = 0.05;
+/// Number of plays of each draw. Near the fleet's capacity, the times of a single play vary by more than the margin.
+const PLAYS: u64 = 3;
 /// Number of the worst draws that are printed even if they aren't lost.
 const PRINTED: usize = 3;
 
@@ -41,27 +43,40 @@ fn random_traffic() {
     for seed in seeds(12) {
         let scenario = Scenario::draw(seed);
         // A client panics if its request isn't answered.
-        match std::panic::catch_unwind(|| Verdict::play(scenario.clone())) {
-            Ok(verdict) => all.push(verdict),
+        match std::panic::catch_unwind(|| play_repeatedly(&scenario)) {
+            Ok(verdicts) => all.push(verdicts),
             Err(_) => {
                 println!("seed {seed} has panicked: {scenario}");
                 failed_seeds.push(seed);
             }
         }
     }
-    all.sort_by(|a, b| b.deficit().total_cmp(&a.deficit()));
-    for (rank, verdict) in all.iter().enumerate() {
-        if rank < PRINTED || verdict.is_lost() || verdict.is_unacceptable() {
-            println!("{verdict}");
+    all.sort_by(|a, b| mean_deficit(b).total_cmp(&mean_deficit(a)));
+    let lost = all.iter().filter(|verdicts| mean_deficit(verdicts) > 1.0).count();
+    for (rank, verdicts) in all.iter().enumerate() {
+        if rank < PRINTED.max(lost) || verdicts.iter().any(Verdict::is_unacceptable) {
+            println!("mean deficit={:.1}", mean_deficit(verdicts));
+            for verdict in verdicts {
+                println!("{verdict}");
+            }
         }
     }
-    let lost = all.iter().filter(|verdict| verdict.is_lost()).count();
-    let violating = all.iter().filter(|verdict| !verdict.violations.is_empty()).count();
-    let worst_ratio = all.iter().map(Verdict::plain_ratio).fold(0.0, f64::max);
+    let plays = || all.iter().flatten();
+    let violating = plays().filter(|verdict| !verdict.violations.is_empty()).count();
+    let worst_ratio = plays().map(Verdict::plain_ratio).fold(0.0, f64::max);
     println!("LOSSES draws={} lost={lost} violating={violating} worst_plain_ratio={worst_ratio:.2}", all.len());
     assert!(failed_seeds.is_empty(), "these seeds have panicked: {failed_seeds:?}");
     assert!(lost as f64 <= MAX_LOST_SHARE * all.len() as f64, "{lost} of {} draws are lost", all.len());
-    assert!(!all.iter().any(Verdict::is_unacceptable));
+    assert!(!plays().any(Verdict::is_unacceptable));
+}
+
+/// Plays a scenario with different arrivals and prompts. The first play has the scenario's own seed.
+fn play_repeatedly(scenario: &Scenario) -> Vec<Verdict> {
+    (0..PLAYS).map(|play| Verdict::play(Scenario { seed: scenario.seed ^ (play << 32), ..scenario.clone() })).collect()
+}
+
+fn mean_deficit(verdicts: &[Verdict]) -> f64 {
+    verdicts.iter().map(Verdict::deficit).sum::<f64>() / verdicts.len() as f64
 }
 
 fn assert_not_lost(scenario: Scenario) {

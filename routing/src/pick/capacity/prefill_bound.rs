@@ -17,13 +17,13 @@ use crate::pick::input::Reading;
 const PRIOR_US: f64 = 1e6;
 /// Largest factor by which prefills count as slower than that estimate.
 const MAX_SLOWDOWN: f64 = 8.0;
-/// An interval that takes this many times as long as the earlier ones predict is a stall, and isn't measured.
+/// An interval that takes more than this multiple of its expected time is a stall, and is not measured.
 const STALL_FACTOR: f64 = 8.0;
 /// Time is measured only while the score is at least this high, because a single reading can also show a request
 /// that has just arrived, or a slot that has just become free.
 const MIN_SCORE: u32 = 6;
 
-/// The recent periods in which a replica was prefill-bound.
+/// The recent intervals in which a replica was prefill-bound.
 #[derive(Debug, Default)]
 pub(super) struct PrefillBound {
     /// Readings that looked prefill-bound minus those that didn't, from 0 to twice [`MIN_SCORE`].
@@ -38,11 +38,11 @@ pub(super) struct PrefillBound {
     end_tokens: DecayingSum<120>,
 }
 
-/// The time since the counter of prompt tokens last rose.
+/// The time between two rises of the counter of computed prompt tokens.
 #[derive(Copy, Clone, Debug)]
 struct Interval {
     start_us: u64,
-    /// The size of that rise.
+    /// The size of the first rise.
     start_tokens: f64,
 }
 
@@ -96,7 +96,7 @@ impl Capacity {
     }
 
     /// True if requests wait in the engine, although it has slots, memory and the adapter for any one of them. The
-    /// prompts of other clients have unknown lengths. So do preempted answers, which follow a nearly full memory.
+    /// prompts of other clients have unknown lengths. So do preempted requests, so the memory must not be nearly full.
     fn looks_prefill_bound(&self, reading: Reading) -> bool {
         let load = reading.load;
         let slots = reading.max_running.unwrap_or(self.most_running);

@@ -222,8 +222,15 @@ func (r *ChosenRequest) choose(ctx context.Context, p *patience) {
 	}
 	code := status.Code(err)
 	// A caller that has given up says nothing about the nodes.
-	if ctx.Err() == nil && memory.recordError(code, isOutage, len(request.Body)+4*len(request.TokenIds), time.Now()) {
-		slog.Warn("prefixd: Choose failed, so the client chooses among the engines that it knows", "error", err)
+	if ctx.Err() == nil {
+		if isOutage {
+			memory.recordUnanswered(len(request.Body)+4*len(request.TokenIds), deadline.Add(p.wait.Time), time.Now())
+		} else {
+			memory.recordRefusal()
+		}
+		if memory.shouldLog(code) {
+			slog.Warn("prefixd: Choose failed, so the client chooses among the engines that it knows", "error", err)
+		}
 	}
 	if !r.fallBack(request, avoided, err.Error()) && code == codes.OutOfRange {
 		// The nodes still know the model's engines. After another error, the reason remains the first one.

@@ -7,8 +7,6 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/grpc/codes"
-
 	"prefixd.invalid/client/gatewaypb"
 )
 
@@ -135,11 +133,30 @@ func TestOneRequestAtATimeWaitsForTheNodesDuringAnOutage(t *testing.T) {
 	f := newFallback()
 	start := time.Now()
 	later := start.Add(outagePause)
-	f.recordError(codes.Unavailable, true, 0, start)
+	f.recordUnanswered(0, start, start)
 	skips := []bool{f.skipsNodes(start, time.Second), f.skipsNodes(later, time.Second), f.skipsNodes(later, time.Second)}
 	learn(f, "a", later)
 	skips = append(skips, f.skipsNodes(later, time.Second))
 	if !slices.Equal(skips, []bool{true, false, true, false}) {
+		t.Errorf("requests skip the nodes: %v", skips)
+	}
+}
+
+func TestCallsThatAStallOfTheClientHasEndedAreNoOutage(t *testing.T) {
+	f := newFallback()
+	start, timeout := time.Now(), 500*time.Millisecond
+	resumed := start.Add(3 * timeout)
+	f.recordUnanswered(0, start.Add(timeout), resumed)
+	f.recordUnanswered(0, start.Add(2*timeout), resumed)
+	skips := []bool{f.skipsNodes(resumed, timeout)}
+
+	// A client that is always late still notices an outage.
+	late := resumed.Add(2 * timeout)
+	f.recordUnanswered(0, resumed.Add(timeout), late)
+	skips = append(skips, f.skipsNodes(late, timeout))
+	f.recordRefusal()
+	skips = append(skips, f.skipsNodes(late, timeout))
+	if !slices.Equal(skips, []bool{false, true, false}) {
 		t.Errorf("requests skip the nodes: %v", skips)
 	}
 }

@@ -19,6 +19,8 @@ import (
 const (
 	// A call with a prompt of this size may be late on healthy nodes, so its failure alone is no outage.
 	longPromptBytes = 64 << 10
+	// If a call ends this long after its deadline, the client's process was stalled, and may have missed the answer.
+	stall = 20 * time.Millisecond
 	// The largest body that nodes accept with their default settings.
 	defaultMaxBodyBytes = 8<<20 - 128<<10
 	// Time for which requests skip the nodes after none of them has answered.
@@ -54,8 +56,8 @@ type fallback struct {
 	seed     maphash.Seed
 	// nextProbe is set while no node answers. It is the time at which the next request tries them.
 	nextProbe time.Time
-	// wasUnanswered is true if no node has answered the latest call.
-	wasUnanswered bool
+	// unansweredSince is the end of the first call that no node has answered since the latest answer.
+	unansweredSince time.Time
 	// bodyLimit is the size of the largest body that the nodes accept.
 	bodyLimit    int
 	loggedErrors map[codes.Code]bool
@@ -107,7 +109,7 @@ func (f *fallback) engines(key modelKey) []*gatewaypb.Engine {
 func (f *fallback) recordAnswer(key modelKey, response *gatewaypb.ChooseResponse, now time.Time) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.nextProbe, f.wasUnanswered = time.Time{}, false
+	f.nextProbe, f.unansweredSince = time.Time{}, time.Time{}
 	f.bodyLimit = cmp.Or(int(response.MaxBodyBytes), f.bodyLimit)
 	known := f.models[key]
 	if len(response.Engines) == 0 {
@@ -172,15 +174,31 @@ func (f *fallback) maxBodyBytes() int {
 	return f.bodyLimit
 }
 
-// recordError records a failed call with a prompt of this size. It returns true for the first error with this code.
-func (f *fallback) recordError(code codes.Code, isUnanswered bool, promptBytes int, now time.Time) bool {
+// recordUnanswered records a call that no node has answered. It begins an outage, unless a long prompt or a stall of this
+// process explains it. In that case, the outage begins with a failed call that still had time left when this one ended.
+func (f *fallback) recordUnanswered(promptBytes int, deadline, now time.Time) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	isOutage := isUnanswered && (f.wasUnanswered || promptBytes < longPromptBytes)
-	f.nextProbe, f.wasUnanswered = time.Time{}, isUnanswered
-	if isOutage {
+	isRepeated := !f.unansweredSince.IsZero() && f.unansweredSince.Before(deadline)
+	if f.unansweredSince.IsZero() {
+		f.unansweredSince = now
+	}
+	if isRepeated || (promptBytes < longPromptBytes && now.Before(deadline.Add(stall))) {
 		f.nextProbe = now.Add(outagePause)
 	}
+}
+
+// recordRefusal records that a node has refused a call, which ends an outage.
+func (f *fallback) recordRefusal() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.nextProbe, f.unansweredSince = time.Time{}, time.Time{}
+}
+
+// shouldLog returns true for the first error with this code.
+func (f *fallback) shouldLog(code codes.Code) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
 	isFirst := !f.loggedErrors[code]
 	f.loggedErrors[code] = true
 	return isFirst

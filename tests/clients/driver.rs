@@ -2,6 +2,7 @@
 
 use prefixd_harness::addresses::AddressRange;
 use prefixd_harness::cluster::{Cluster, WAIT_LIMIT};
+use rustix::process::Pid;
 use serde_json::{Value, json};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -29,7 +30,7 @@ pub enum Language {
 pub struct Driver {
     /// Language of the client.
     pub client: &'static str,
-    _process: Child,
+    process: Child,
     input: ChildStdin,
     output: Lines<BufReader<ChildStdout>>,
 }
@@ -109,7 +110,7 @@ impl Driver {
             .unwrap();
         let input = process.stdin.take().unwrap();
         let output = BufReader::new(process.stdout.take().unwrap()).lines();
-        let mut driver = Self { client: language.name(), _process: process, input, output };
+        let mut driver = Self { client: language.name(), process, input, output };
         let settings = json!({
             "servers": servers,
             "tenant": language.name(),
@@ -120,6 +121,10 @@ impl Driver {
         });
         driver.expect(settings, json!({"ok": true})).await;
         driver
+    }
+
+    pub fn process_id(&self) -> Pid {
+        self.process.id().and_then(|id| Pid::from_raw(id.cast_signed())).unwrap()
     }
 
     /// Makes a call, and returns its answer.

@@ -73,6 +73,7 @@ macro_rules! cases {
             cases!($(#[$attribute])* reporters::lookups_omit_evicted_blocks_and_closed_engines, $languages);
             cases!($(#[$attribute])* reporters::the_cache_is_resent_after_a_wipe, $languages);
             cases!($(#[$attribute])* timeouts::a_request_without_a_fallback_asks_the_nodes_during_an_outage, $languages);
+            cases!($(#[$attribute])* timeouts::a_stall_of_the_gateway_is_no_outage, $languages);
             cases!($(#[$attribute])* timeouts::an_overload_is_no_outage, $languages);
             cases!($(#[$attribute])* timeouts::the_calls_of_a_choice_share_its_timeout, $languages);
             cases!($(#[$attribute])* timeouts::the_default_timeouts_are_equal, $languages);

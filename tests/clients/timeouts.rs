@@ -5,6 +5,8 @@ use crate::driver::{BLOCK_TOKENS, Driver, Language};
 use crate::failover::with_nodes;
 use crate::fake_node::{Behavior, FakeNode};
 use prefixd_harness::cluster::WAIT_LIMIT;
+use prefixd_harness::in_process::wait_until;
+use rustix::process::{Signal, kill_process};
 use serde_json::json;
 use std::time::{Duration, Instant};
 
@@ -56,6 +58,24 @@ pub async fn an_overload_is_no_outage(languages: &[Language]) {
             nodes[0].set(Behavior::Healthy);
             assert_eq!(driver.call(choose("a")).await["reason"], nodes[0].address, "the {} client", driver.client);
         }
+    })
+    .await;
+}
+
+pub async fn a_stall_of_the_gateway_is_no_outage(languages: &[Language]) {
+    with_nodes(languages, [Behavior::Healthy], async |driver, nodes| {
+        expect_engine(driver, choose("a"), Some("e0")).await;
+        let (gateway, earlier_calls) = (driver.process_id(), nodes[0].timeouts("Choose").len());
+        nodes[0].set(Behavior::Silent);
+        let stall = async {
+            wait_until("the call arrives", async || nodes[0].timeouts("Choose").len() > earlier_calls).await;
+            kill_process(gateway, Signal::STOP).unwrap();
+            tokio::time::sleep(nodes[0].timeouts("Choose")[earlier_calls] + Duration::from_millis(500)).await;
+            nodes[0].set(Behavior::Healthy);
+            kill_process(gateway, Signal::CONT).unwrap();
+        };
+        tokio::join!(expect_fallback(driver, choose("a")), stall);
+        assert_eq!(driver.call(choose("a")).await["reason"], nodes[0].address, "the {} client", driver.client);
     })
     .await;
 }

@@ -338,6 +338,20 @@ async def test_requests_do_not_wait_during_an_outage(
     assert [(await result(client.choose(BODY, CHAT, engines=["x:1"]))).reason for _ in range(2)] == ["r", "r"]
 
 
+async def test_an_outage_ends_when_a_request_is_told_to_wait(connect: Callable[..., Any], scripted: FakeNode) -> None:
+    client = connect(scripted.address, lookup_timeout=0.1)
+    scripted.code = grpc.StatusCode.UNAVAILABLE
+    for _ in range(2):
+        await result(client.choose(BODY, CHAT))
+    scripted.code = None
+    object.__setattr__(client._config, "lookup_timeout", 10)
+    waits = [pb.ChooseResponse(retry_after_ms=1, reason="backlog")]
+    scripted.answer = lambda *call: waits.pop() if waits and isinstance(call[0], pb.ChooseRequest) else first_engine(*call)
+    outages = []
+    await result(client.choose(BODY, CHAT, on_wait=lambda *_: outages.append(client._choices.outage(10))))
+    assert outages == [None]
+
+
 async def test_a_first_body_that_is_too_large_gets_an_engine(connect: Callable[..., Any], node: Node) -> None:
     with prefixd.Client(node.grpc, tenant="large") as producer:
         producer.report_blocks("a", "m", prefixd.block_hashes(range(16), 16), 16)

@@ -21,6 +21,8 @@ const EMPTY_CLUSTER_GRACE: Duration = Duration::from_secs(60);
 const REASONS_WITHOUT_ENGINES: [&str; 3] = ["unknown_model", "no_healthy_engine", "none_allowed"];
 /// A call with a prompt of this size may be late on healthy nodes, so its failure alone is no outage.
 const LONG_PROMPT_BYTES: usize = 64 << 10;
+/// If a call ends this long after its deadline, the client's process was stalled, and may have missed the answer.
+const STALL: Duration = Duration::from_millis(20);
 /// The largest body that nodes accept with their default settings.
 const DEFAULT_MAX_BODY_BYTES: usize = (8 << 20) - (128 << 10);
 /// Most models with known engines, and most models with a chooser.
@@ -56,8 +58,8 @@ struct State {
     choosers: HashMap<u64, EngineChooser>,
     /// Set while no node answers: the time at which the next request tries them.
     next_probe: Option<Instant>,
-    /// True if no node has answered the latest call.
-    was_unanswered: bool,
+    /// The end of the first call that no node has answered since the latest answer.
+    unanswered_since: Option<Instant>,
     /// The limit in the latest answer that had one.
     max_body_bytes: Option<usize>,
     logged_errors: HashSet<Code>,
@@ -105,7 +107,7 @@ impl Fallback {
     pub(crate) fn record_answer(&self, key: &ModelKey, response: &mut ChooseResponse, now: Instant) {
         let mut state = self.lock();
         state.next_probe = None;
-        state.was_unanswered = false;
+        state.unanswered_since = None;
         if response.max_body_bytes > 0 {
             state.max_body_bytes = Some(response.max_body_bytes as usize);
         }
@@ -153,13 +155,27 @@ impl Fallback {
         self.lock().max_body_bytes.unwrap_or(DEFAULT_MAX_BODY_BYTES)
     }
 
-    /// Records a failed call with a prompt of this size. Returns true for the first error with this code.
-    pub(crate) fn record_error(&self, code: Code, is_unanswered: bool, prompt_bytes: usize, now: Instant) -> bool {
+    /// Records a call that no node has answered. It begins an outage, unless a long prompt or a stall of this process
+    /// explains it. In that case, the outage begins with a failed call that still had time left when this one ended.
+    pub(crate) fn record_unanswered(&self, prompt_bytes: usize, deadline: Instant, now: Instant) {
         let mut state = self.lock();
-        let is_outage = is_unanswered && (state.was_unanswered || prompt_bytes < LONG_PROMPT_BYTES);
-        state.was_unanswered = is_unanswered;
-        state.next_probe = is_outage.then(|| now + OUTAGE_PAUSE);
-        state.logged_errors.insert(code)
+        let is_repeated = state.unanswered_since.is_some_and(|since| since < deadline);
+        state.unanswered_since.get_or_insert(now);
+        if is_repeated || (prompt_bytes < LONG_PROMPT_BYTES && now < deadline + STALL) {
+            state.next_probe = Some(now + OUTAGE_PAUSE);
+        }
+    }
+
+    /// Records that a node has refused a call, which ends an outage.
+    pub(crate) fn record_refusal(&self) {
+        let mut state = self.lock();
+        state.next_probe = None;
+        state.unanswered_since = None;
+    }
+
+    /// Returns true for the first error with this code.
+    pub(crate) fn should_log(&self, code: Code) -> bool {
+        self.lock().logged_errors.insert(code)
     }
 
     /// Returns true if a request shouldn't wait for the nodes. During an outage, only one request at a time does.

@@ -191,9 +191,11 @@ class AsyncChosenRequest:
         self.error = self._choices.outage(timeout_s)
         if self.error is not None and self._fall_back(avoided):
             return
-        is_outage = await self._ask_nodes(avoided, deadline)
-        # A later call has less time, so its failure says nothing about the nodes.
-        self._choices.record_call(self.error if is_outage else None, self._call.ByteSize() if is_outage else 0)
+        # Only this call counts. A later one has less time, so its failure says nothing about the nodes.
+        if await self._ask_nodes(avoided, deadline):
+            self._choices.record_unanswered(str(self.error), self._call.ByteSize(), deadline + self.waited)
+        elif self.error is not None:
+            self._choices.record_answer()
         if avoided and self.engine is None and self.error is None:
             # Only an avoided engine may be left, such as the one that has a stored response.
             await self._ask_nodes([], deadline)

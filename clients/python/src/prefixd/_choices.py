@@ -19,13 +19,15 @@ from prefixd._failures import Failures, RequestFailures
 from prefixd._names import Names, allowed_engines
 from prefixd._nodes import Target
 from prefixd._proto import gateway_pb2 as pb
-from prefixd.errors import PrefixdError, UnavailableError
+from prefixd.errors import UnavailableError
 from prefixd.results import CacheTier, Engine, ReplicaScore, Route
 
 _OUTAGE_PAUSE_S = 1.0
 """Time for which requests skip the nodes after none of them has answered."""
 _LONG_PROMPT_BYTES = 64 << 10
 """A call with a prompt of this size may be late on healthy nodes, so its failure alone is no outage."""
+_STALL_S = 0.02
+"""If a call ends this long after its deadline, the client's process was stalled, and may have missed the answer."""
 _DEFAULT_MAX_BODY_BYTES = (8 << 20) - (128 << 10)
 _EMPTY_CLUSTER_S = 60.0
 """Time after their last listing for which engines serve although the nodes know none. An emptied cluster learns them again."""
@@ -74,7 +76,8 @@ class Choices:
         self._choosers: dict[int, EngineChooser] = {}
         # During an outage, the time at which the next request tries the nodes, and the last error.
         self._outage: tuple[float, str] | None = None
-        self._was_unanswered = False
+        # The end of the first call that no node has answered since the latest answer.
+        self._unanswered_since = math.inf
         self.max_body_bytes = _DEFAULT_MAX_BODY_BYTES
         """Size of the largest body that the nodes accept."""
         self.failures = Failures()
@@ -108,15 +111,26 @@ class Choices:
             self._outage = (time.monotonic() + timeout_s, message)
             return None
 
-    def record_call(self, error: PrefixdError | None, prompt_bytes: int) -> None:
-        """Begins or ends an outage. `error` is set if no node has answered a call with a prompt of this size."""
+    def record_unanswered(self, message: str, prompt_bytes: int, deadline: float) -> None:
+        """Begins an outage, unless a long prompt or a stall of this process explains why no node has answered a call.
+
+        In that case, the outage begins with a failed call that still had time left when this one ended.
+        """
+        now = time.monotonic()
         with self._lock:
-            is_outage = error is not None and (self._was_unanswered or prompt_bytes < _LONG_PROMPT_BYTES)
-            self._was_unanswered = error is not None
-            self._outage = (time.monotonic() + _OUTAGE_PAUSE_S, str(error)) if is_outage else None
+            is_repeated = self._unanswered_since < deadline
+            self._unanswered_since = min(self._unanswered_since, now)
+            if is_repeated or (prompt_bytes < _LONG_PROMPT_BYTES and now < deadline + _STALL_S):
+                self._outage = (now + _OUTAGE_PAUSE_S, message)
+
+    def record_answer(self) -> None:
+        """Ends an outage. A refusal is an answer too."""
+        with self._lock:
+            self._outage, self._unanswered_since = None, math.inf
 
     def learn(self, call: pb.ChooseRequest, response: pb.ChooseResponse, node: Target, known: Model) -> None:
-        """Keeps, confirms or forgets the engines of a model. `known` has the version that the call has sent."""
+        """Ends an outage, and keeps, confirms or forgets the engines of a model. `known` has the version that the call has sent."""
+        self.record_answer()
         now = time.monotonic()
         self.max_body_bytes = response.max_body_bytes or self.max_body_bytes
         preferred = node if response.prefer_this_node else None

@@ -250,13 +250,14 @@ impl ChosenRequest {
             Ok(choice) => return self.fall_back(&request, &avoided, &choice.response.reason),
             Err(error) => error,
         };
+        if is_outage {
+            let prompt_bytes = request.body.len() + size_of_val(&request.token_ids[..]);
+            memory.record_unanswered(prompt_bytes, deadline + patience.wait.time, Instant::now());
+        } else {
+            memory.record_refusal();
+        }
         let code = error.status().map_or(Code::Unknown, Status::code);
-        if memory.record_error(
-            code,
-            is_outage,
-            request.body.len() + size_of_val(&request.token_ids[..]),
-            Instant::now(),
-        ) {
+        if memory.should_log(code) {
             tracing::warn!(%error, "Choose failed, so the client chooses among the engines that it knows");
         }
         let choice = self.fall_back(&request, &avoided, &error.to_string());

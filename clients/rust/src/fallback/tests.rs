@@ -74,13 +74,36 @@ fn unknown_models_have_few_choosers_and_displace_no_engines() {
 fn one_request_at_a_time_waits_for_the_nodes_during_an_outage() {
     let fallback = Fallback::default();
     let (start, timeout) = (Instant::now(), Duration::from_secs(2));
-    assert!(fallback.record_error(Code::Unavailable, true, 0, start));
-    assert!(!fallback.record_error(Code::Unavailable, true, 0, start));
+    fallback.record_unanswered(0, start, start);
     assert!(fallback.skips_nodes(start, timeout));
     assert!(!fallback.skips_nodes(start + OUTAGE_PAUSE, timeout));
     assert!(fallback.skips_nodes(start + OUTAGE_PAUSE, timeout));
     learn(&fallback, "a", start);
     assert!(!fallback.skips_nodes(start + OUTAGE_PAUSE, timeout));
+}
+
+#[test]
+fn calls_that_a_stall_of_the_client_has_ended_are_no_outage() {
+    let fallback = Fallback::default();
+    let (start, timeout) = (Instant::now(), Duration::from_millis(500));
+    let resumed = start + 3 * timeout;
+    fallback.record_unanswered(0, start + timeout, resumed);
+    fallback.record_unanswered(0, start + 2 * timeout, resumed);
+    assert!(!fallback.skips_nodes(resumed, timeout));
+
+    // A client that is always late still notices an outage.
+    let late = resumed + 2 * timeout;
+    fallback.record_unanswered(0, resumed + timeout, late);
+    assert!(fallback.skips_nodes(late, timeout));
+    fallback.record_refusal();
+    assert!(!fallback.skips_nodes(late, timeout));
+}
+
+#[test]
+fn each_error_code_is_logged_once() {
+    let fallback = Fallback::default();
+    let codes = [Code::Unavailable, Code::Unavailable, Code::Internal];
+    assert_eq!(codes.map(|code| fallback.should_log(code)), [true, false, true]);
 }
 
 #[test]

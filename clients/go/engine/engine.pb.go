@@ -38,8 +38,8 @@ const (
 	ReportResponse_ACCEPTED ReportResponse_Result = 1
 	// Another sidecar has registered this replica since. Nothing was applied.
 	ReportResponse_REPLACED ReportResponse_Result = 2
-	// The replica isn't registered, its registration expired, an operator has cleared it, or the cluster was restored
-	// or recovered since. Nothing was applied. Register it again.
+	// The replica isn't registered, its registration expired, an operator has cleared it, the cluster was restored or
+	// recovered since, or the epoch has a report with a higher number. Nothing was applied. Register it again.
 	ReportResponse_NOT_REGISTERED ReportResponse_Result = 3
 )
 

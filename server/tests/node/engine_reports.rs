@@ -98,10 +98,11 @@ async fn late_and_repeated_reports_change_nothing() {
     let mut sidecar = Sidecar::register(&server, 1, true).await;
     let stored = sidecar.next(&["a", "b"], &[]);
     assert_eq!(sidecar.send(stored.clone()).await, ReportResult::Accepted);
+    assert_eq!(sidecar.send(stored.clone()).await, ReportResult::Accepted, "it was applied before");
     assert_eq!(matched(&server, lookup("a")).await, Some(100));
     assert_eq!(sidecar.report(&[], &["a"]).await, ReportResult::Accepted);
     assert_eq!(matched(&server, lookup("a")).await, None);
-    assert_eq!(sidecar.send(stored).await, ReportResult::Accepted, "it was applied before");
+    assert_eq!(sidecar.send(stored).await, ReportResult::NotRegistered, "a later report was applied");
     assert_eq!(matched(&server, lookup("a")).await, None, "a repeated report must not bring back what was removed");
 
     let mut next = Sidecar::register(&server, 2, false).await;
@@ -119,6 +120,21 @@ async fn late_and_repeated_reports_change_nothing() {
     let unknown = wire::CacheStateUpdate { replica_id: "r2".into(), ..update("", 0) };
     let unregistered = api::ReportRequest { update: Some(unknown), ..restarted.next(&[], &[]) };
     assert_eq!(restarted.send(unregistered).await, ReportResult::NotRegistered);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_late_report_to_an_earlier_cluster_does_not_hide_the_reports_of_a_new_registration() {
+    let server = Server::start().await;
+    let mut sidecar = Sidecar::register(&server, 1, true).await;
+    // Epochs are log indexes, so the earlier cluster can have given out the same one.
+    let late = api::ReportRequest { sequence: 97, ..sidecar.next(&["evicted"], &[]) };
+    sidecar.send(late).await;
+    assert_eq!(sidecar.report(&["a"], &[]).await, ReportResult::NotRegistered);
+
+    let mut sidecar = Sidecar::register(&server, 2, true).await;
+    assert_eq!(sidecar.report(&["a"], &[]).await, ReportResult::Accepted);
+    assert_eq!((matched(&server, lookup("a")).await, matched(&server, lookup("evicted")).await), (Some(100), None));
     server.stop().await;
 }
 

@@ -1,5 +1,6 @@
 """What is reported when, without a cluster."""
 
+import random
 from collections.abc import Callable
 
 import prefixd
@@ -25,6 +26,13 @@ def register(blocks: CachedBlocks, epoch: int) -> None:
 
 def added(report: engine_pb.ReportRequest) -> list[tuple[bytes, int]]:
     return [(entry.prefix_hash, entry.token_count) for entry in report.update.prefixes]
+
+
+def test_a_program_that_seeds_random_gets_a_new_registration_id_at_each_start() -> None:
+    state = random.getstate()
+    first = registered().registration()
+    random.setstate(state)
+    assert registered().registration().registration_id != first.registration_id
 
 
 def test_a_report_has_the_net_change_of_each_block() -> None:

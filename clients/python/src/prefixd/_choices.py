@@ -3,8 +3,8 @@
 import array
 import json
 import math
-import random
 import re
+import secrets
 import threading
 import time
 from collections.abc import Collection, Sequence
@@ -188,7 +188,7 @@ class Choices:
             chooser = self._choosers.get(hash(key)) or EngineChooser()
             _store(self._choosers, hash(key), chooser)
             # The chooser forgets an idle engine that a request may not use, and takes the first of its new engines.
-            ids, first = list(engines), random.randrange(len(engines))
+            ids, first = list(engines), secrets.randbelow(len(engines))
             chooser.set_engines(ids[first:] + ids[:first])
             in_flight = chooser.choose(tokens, route)
         if call.body and not body.get("stream"):

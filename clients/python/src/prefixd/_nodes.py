@@ -3,7 +3,7 @@
 import contextlib
 import ipaddress
 import math
-import random
+import secrets
 import socket
 import threading
 from collections.abc import Iterable
@@ -52,7 +52,7 @@ class Nodes:
         self._servers = [_Server(name) for name in servers]
         self._lock = threading.Lock()
         self.targets = [server.targets[0] for server in self._servers]
-        first = random.randrange(len(self.targets))
+        first = secrets.randbelow(len(self.targets))
         self.health = {kind: NodeHealth(kind, self.targets, first) for kind in Kind}
         """Health for each kind of call, because a node that can't commit still answers lookups."""
 
@@ -79,7 +79,7 @@ class Nodes:
                 return
             server.targets = [known.get(address) or Target(server.name, address) for address in addresses]
             self.targets = [target for each in self._servers for target in each.targets]
-            first = random.randrange(len(self.targets))
+            first = secrets.randbelow(len(self.targets))
             for health in self.health.values():
                 health.set_nodes(self.targets, first)
 

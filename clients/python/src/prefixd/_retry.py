@@ -1,6 +1,6 @@
 """Decides which nodes get a call, and when. It does no IO. The rules are in docs/contributing/client-failover.md."""
 
-import random
+import secrets
 
 import grpc
 
@@ -166,7 +166,7 @@ def is_retryable(error: grpc.RpcError) -> bool:
 
 def pause_after(failures: int) -> float:
     """Returns a random pause in seconds, whose upper limit doubles with each failure."""
-    return random.random() * min(_FIRST_PAUSE_S * 2 ** min(failures - 1, 20), _LONGEST_PAUSE_S)
+    return secrets.SystemRandom().random() * min(_FIRST_PAUSE_S * 2 ** min(failures - 1, 20), _LONGEST_PAUSE_S)
 
 
 def describe(node: str, error: grpc.RpcError) -> str:

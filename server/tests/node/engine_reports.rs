@@ -130,6 +130,8 @@ async fn a_late_report_to_an_earlier_cluster_does_not_hide_the_reports_of_a_new_
     // Epochs are log indexes, so the earlier cluster can have given out the same one.
     let late = api::ReportRequest { sequence: 97, ..sidecar.next(&["evicted"], &[]) };
     sidecar.send(late).await;
+    let empty = api::ReportRequest { removed: Vec::new(), ..sidecar.next(&[], &[]) };
+    assert_eq!(sidecar.send(empty).await, ReportResult::NotRegistered, "an idle producer would count past 97");
     assert_eq!(sidecar.report(&["a"], &[]).await, ReportResult::NotRegistered);
 
     let mut sidecar = Sidecar::register(&server, 2, true).await;

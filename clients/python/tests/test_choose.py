@@ -345,8 +345,13 @@ async def test_an_outage_ends_when_a_request_is_told_to_wait(connect: Callable[.
         await result(client.choose(BODY, CHAT))
     scripted.code = None
     object.__setattr__(client._config, "lookup_timeout", 10)
-    waits = [pb.ChooseResponse(retry_after_ms=1, reason="backlog")]
-    scripted.answer = lambda *call: waits.pop() if waits and isinstance(call[0], pb.ChooseRequest) else first_engine(*call)
+
+    def wait_once(request: Any, context: object) -> Message:
+        if isinstance(request, pb.ChooseRequest) and not request.waiting_request_id:
+            return pb.ChooseResponse(retry_after_ms=1, reason="backlog")
+        return first_engine(request, context)
+
+    scripted.answer = wait_once
     outages = []
     await result(client.choose(BODY, CHAT, on_wait=lambda *_: outages.append(client._choices.outage(10))))
     assert outages == [None]

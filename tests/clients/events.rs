@@ -95,6 +95,8 @@ pub async fn a_copy_is_exact_after_a_wipe(languages: &[Language]) {
         if applied_index(&cluster).await > old_index {
             break;
         }
+        // A block that is still cached wouldn't be reported again, so the log wouldn't grow.
+        each(&mut drivers, async |driver| driver.evict(&prompt(2, 1)).await).await;
     }
     for (driver, copy) in drivers.iter_mut().zip(&mut copies) {
         expect_copy(driver, copy, &prompt(2, 1)).await;

@@ -194,6 +194,7 @@ class ChosenRequest:
         if self._ask_nodes(avoided, deadline):
             self._choices.record_unanswered(str(self.error), self._call.ByteSize(), deadline + self.waited)
         elif self.error is not None:
+            # A node has refused the call. `learn` has recorded any other answer.
             self._choices.record_answer()
         if avoided and self.engine is None and self.error is None:
             # Only an avoided engine may be left, such as the one that has a stored response.
